@@ -1,6 +1,6 @@
 """Formats the cluster and its control nodes for tables."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
@@ -91,7 +91,6 @@ def _voters(cluster: pb.Cluster) -> str:
     return f"{text}; {learners} learners" if learners else text
 
 
-def _counts(counts: "object") -> str:
-    items = sorted(dict(counts).items())  # type: ignore[call-overload]
-    parts = [f"{count} {name}" for name, count in items if count]
+def _counts(counts: Mapping[str, int]) -> str:
+    parts = [f"{count} {name}" for name, count in sorted(counts.items()) if count]
     return ", ".join(parts) or "none"

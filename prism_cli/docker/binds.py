@@ -115,7 +115,18 @@ class Bind:
             if path not in problems and not _is_below(path, problems):
                 _set(self._local_state, path, local.get(path))
                 _set(self._remote_state, path, remote.get(path) if path in local else None)
+                if self._has_changed_since_upload(path):
+                    self._remote_state[path] = local[path]  # so that `pull` sees a difference
         _raise_first(problems)
+
+    def _has_changed_since_upload(self, path: str) -> bool:
+        """Return whether the container wrote to a file between its upload and the next scan."""
+        sent = self._local_state.get(path)
+        found = self._remote_state.get(path)
+        if sent is None or found is None or sent.kind != FILE:
+            return False
+        differs = found.size_bytes != sent.size_bytes or found.modify_ns > sent.modify_ns
+        return differs and self._local.find(path) == sent
 
     def _has_hidden(self, path: str) -> bool:
         return any(_is_below(each, {path}) for each in self._hidden)
@@ -273,7 +284,13 @@ class Bind:
                     self._remote_state[path] = entry
                     return
                 copy.seek(0)
-                await asyncio.to_thread(self._local.put, path, entry, copy)
+                try:
+                    await asyncio.to_thread(self._local.put, path, entry, copy)
+                except OSError:
+                    # A partly written file must not count as a newer change by the user.
+                    if (written := self._local.find(path)) != current:
+                        _set(self._local_state, path, written)
+                    raise
         self._remote_state[path] = entry
         _set(self._local_state, path, self._local.find(path))
 
@@ -305,7 +322,7 @@ async def put_directory(
     entry = tarfile.TarInfo(name)
     entry.type = tarfile.DIRTYPE
     entry.mode = mode
-    (entry.uid, entry.gid) = owner
+    entry.uid, entry.gid = owner
     entry.mtime = int(time.time())
 
     def archive() -> Generator[Part, None, None]:

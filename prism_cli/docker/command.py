@@ -50,7 +50,8 @@ def docker(
     when prismctl ends. Images and named volumes stay.
 
     The options are the defaults of all containers and builds. Without --allow or --allow-dns, they
-    cannot connect to other machines. Builds have no history.
+    cannot connect to other machines. Builds have no history, secrets or devices, and have the
+    default limit of processes.
     """
     if bool(mode) == bool(argv):
         raise typer.BadParameter("give either serve, or a program after --")

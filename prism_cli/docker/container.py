@@ -25,6 +25,7 @@ from prism_cli.docker.settings import ContainerSettings, PublishedPort
 from prism_cli.docker.values import SIGKILL, new_id
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
+from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -110,6 +111,7 @@ class Container:
         self.name = name or f"prism_{self.id[:12]}"
         self.settings = settings
         self._context = context
+        self._terminal = window(settings.terminal_size) if settings.config.get("Tty") else None
         self._reference, self.image_id, self.image_bytes = image
         self.status = "created"
         self.exit_code = self.runs = self.restarts = 0
@@ -232,9 +234,21 @@ class Container:
             for path, volume in self.volumes.items():
                 await volume.settle(self.id, self.box, path)
         while self._postponed:
-            data, owner = self._postponed.popleft()
+            data, owner = self._postponed[0]
             await self.box.write_archive(io.BytesIO(data), "/", owner)
+            self._postponed.popleft()
         return self.box
+
+    async def renew_lease(self, lease_s: float) -> None:
+        """Extend the ttl of the sandbox, also while it is queued or receives its mounts."""
+        request = pb.UpdateSandboxRequest(
+            sandbox=self.id[:12], request_id=new_request_id(), ttl=to_duration(lease_s)
+        )
+        with suppress(PrismError):  # the next attempt comes soon enough
+            if self.box is not None:
+                await self.box.call("UpdateSandbox", request)
+            elif self._wait_timeout is not None:
+                await self._context.connection.call(lambda it: it.sandboxes.UpdateSandbox, request)
 
     def postpone(self, archive: IO[bytes], owner: str) -> bool:
         """Buffer an archive for `/` until the sandbox exists. Return False if it is not buffered.
@@ -284,10 +298,10 @@ class Container:
             return
         async with self._lock:
             box = await self._get_box()
-            wakes = writes and self.status == "exited"
+            wakes = writes and self.status in ("exited", "restarting")
             try:
                 if wakes:
-                    await box.wake()
+                    await self._unless_removed(box.wake())
                 yield box
             finally:
                 if wakes:
@@ -303,6 +317,8 @@ class Container:
             if self.status == "running":
                 raise DockerError(304, "container already started")
             self._is_stopped = False
+            self.restarts = 0
+            self._restart_delay_s = 0.0
             try:
                 await self._start()
             except (PrismError, OSError) as error:
@@ -332,8 +348,8 @@ class Container:
                 cwd=config["WorkingDir"],
                 user=config["User"],
                 stdin=config["OpenStdin"] or config["Tty"],
-                terminal=window(self.settings.terminal_size) if config["Tty"] else None,
-                # After `docker run -d`, the command is what a start command is for a sandbox.
+                terminal=self._terminal,
+                # After `docker run -d`, a recovery starts the command again.
                 restarts=not self.output.has_readers,
             )
             self.stream = await box.start_exec(start)
@@ -459,7 +475,11 @@ class Container:
                 await self._start()
             except (PrismError, OSError) as error:
                 self.error = str(error)
-                self._set_status("exited", "stop")
+                self._stop_restarting()
+
+    def _stop_restarting(self) -> None:
+        self._set_status("exited", "stop")
+        self.output.end()
 
     async def _check_health(self, box: Box) -> None:
         if self.health is not None:
@@ -479,7 +499,7 @@ class Container:
         if self.status == "restarting":
             async with self._lock:
                 if self.status == "restarting":
-                    self._set_status("exited", "stop")
+                    self._stop_restarting()
                     return
         while self.stream is not None and self.runs == runs:
             if self._is_stopped:

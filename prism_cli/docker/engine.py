@@ -21,7 +21,6 @@ from prism_cli.docker.networks import Networks
 from prism_cli.docker.values import allows_platform, find_by_prefix, new_id
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
-from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
@@ -246,11 +245,9 @@ class Engine:
     async def _renew_leases(self) -> None:
         while True:
             await asyncio.sleep(self._lease_s / _RENEWALS)
-            for box in [each.box for each in self.containers.values() if each.box]:
-                ttl = to_duration(self._lease_s)
-                request = pb.UpdateSandboxRequest(request_id=new_request_id(), ttl=ttl)
-                with suppress(PrismError):  # the next attempt comes soon enough
-                    await box.call("UpdateSandbox", request)
+            await asyncio.gather(
+                *(it.renew_lease(self._lease_s) for it in self.containers.values())
+            )
 
     async def close(self) -> list[PrismError]:
         """Copy bind mount changes to this machine, and delete all sandboxes. Return the errors."""

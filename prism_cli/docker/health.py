@@ -122,4 +122,4 @@ class Health:
                 else output.decode(errors="replace"),
             }
         )
-        return received.exit_code == 0
+        return received.exit_code == 0 and not has_timed_out

@@ -11,7 +11,7 @@ from typing import Any, Final
 from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.docker.http import DockerError
-from prism_cli.docker.values import new_id
+from prism_cli.docker.values import find_by_prefix, new_id
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import list_images
 from prism_contract.errors import InvalidArgumentError, NotFoundError
@@ -35,6 +35,12 @@ def join_reference(name: str, tag: str) -> str:
         return name
     repository = re.sub(r"(:[^/@]*)?(@.*)?$", "", name)
     return f"{repository}{'@' if ':' in tag else ':'}{tag}"
+
+
+def is_id_of(name: str, digest: str) -> bool:
+    """Return whether a name is the id of an image, or a prefix of at least four digits."""
+    match = _ID.fullmatch(name)
+    return match is not None and digest.startswith(f"sha256:{match[1]}")
 
 
 def tags_of(image: pb.Image) -> list[str]:
@@ -77,7 +83,7 @@ class Images:
         return [it for it in images if not all(each.startswith(cache) for each in it.references)]
 
     async def find(self, name: str) -> tuple[str, pb.Image]:
-        """Return a reference of an image, and the image, by a reference or a part of its id.
+        """Return a reference of an image, and the image, by a reference or a prefix of its id.
 
         Raises:
             DockerError: No node has it.
@@ -101,9 +107,10 @@ class Images:
                 raise DockerError(400, f"invalid reference format: {error.message}") from None
             with suppress(NotFoundError):
                 return reference, await self.get(reference)
-        for each in await self.all() if id_match else ():
-            if id_match and each.digest.startswith(f"sha256:{id_match[1]}"):
-                return each.references[0], await self.get(each.references[0])
+        if id_match:
+            references = {each.digest: each.references[0] for each in await self.all()}
+            if found := find_by_prefix(references, f"sha256:{id_match[1]}"):
+                return found, await self.get(found)
         return None
 
     async def get(self, reference: str) -> pb.Image:

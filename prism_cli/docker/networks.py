@@ -60,7 +60,7 @@ class Networks:
         """Add a network."""
         if any(each.name == network.name for each in self.by_id.values()):
             raise DockerError(409, f"network with name {network.name} already exists")
-        project = network.labels.get(_PROJECT_LABEL)
+        project = network.labels.get(_PROJECT_LABEL) or None
         same_project = (
             it for it in self.by_id.values() if it.labels.get(_PROJECT_LABEL, "") == project
         )

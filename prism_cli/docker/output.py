@@ -84,6 +84,8 @@ class Reader:
 
     async def put(self, piece: Piece) -> None:
         """Add a piece, and wait while the client is too far behind."""
+        if self._has_ended:
+            return
         self._queue.append(piece)
         self._not_empty.set()
         while len(self._queue) > _QUEUED_MAX and self._has_back_pressure:

@@ -14,6 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.http import DockerError, refuse
 from prism_cli.docker.local_tree import LocalTree
 from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
+from prism_client.file_mounts import find_volume_conflict
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
@@ -200,7 +201,7 @@ class ContainerSettings:
         spec.privileged = self._read_privileges(host)
         spec.env.update(to_variables(body.texts("Env")))
         if size := host.part("StorageOpt").get("size", ""):
-            spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])B?$", r"\1i", size.upper()))
+            spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])I?B?$", r"\1i", size.upper()))
         for request in host.parts("DeviceRequests"):
             # "All" means one device: a sandbox has exclusive use of its devices, and its node is
             # not known yet.
@@ -268,6 +269,13 @@ class ContainerSettings:
             if each.kind == "volume" and not each.source:
                 mounts[index] = replace(each, source=new_id()[:56] + _ANONYMOUS_SUFFIX)
                 self.new_volumes.add(mounts[index].source)
+        files = [it.target for it in mounts if it.kind == "bind" and not os.path.isdir(it.source)]
+        volumes = {
+            each.target: each.source if each.kind == "volume" and not each.is_anonymous else ""
+            for each in mounts
+        }
+        if conflict := find_volume_conflict(files, volumes):
+            raise refuse("this bind mount", conflict)
         if any(each.kind == "tmpfs" for each in mounts):
             self.warnings.append(
                 "Prism puts a tmpfs on the disk of the sandbox, and ignores its options except ro"
@@ -353,10 +361,15 @@ def _merge_config(body: Fields, image: Fields) -> dict[str, Any]:
     }
     for name in ("AttachStdin", "AttachStdout", "AttachStderr", "Tty", "OpenStdin", "StdinOnce"):
         config[name] = body.get(name, False)
-    for name in ("Image", "Hostname", "User", "WorkingDir", "StopSignal"):
+    for name in ("Image", "Hostname"):
+        config[name] = body.get(name, "")
+    for name in ("User", "WorkingDir", "StopSignal"):
         config[name] = body.get(name, "") or image.get(name, "")
     for name in ("ExposedPorts", "Volumes"):
         config[name] = image.part(name).raw | body.part(name).raw or None
+    for name in ("Interval", "Timeout", "StartPeriod", "StartInterval"):
+        if body.part("Healthcheck").get(name, 0) < 0:
+            raise DockerError(400, f"invalid Healthcheck: {name} cannot be negative")
     own_check = {key: value for key, value in body.part("Healthcheck").raw.items() if value}
     if check := image.part("Healthcheck").raw | own_check:
         config["Healthcheck"] = check
@@ -424,8 +437,8 @@ def _parse_mount(mount: Fields) -> Mount:
 
 def _source(path: str, *, must_exist: bool) -> str:
     """Return the source of a bind mount without symbolic links. A missing one is created."""
-    if "\0" in path:
-        raise DockerError(400, f"invalid mount path: {path!r}")
+    if "\0" in path or not path.startswith("/"):
+        raise DockerError(400, f"invalid mount path: {path!r} must be an absolute path")
     try:
         source = links.resolve(path)
     except OSError as error:

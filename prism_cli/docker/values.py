@@ -113,6 +113,9 @@ class Filters:
 
     def allow_truth(self, name: str, is_true: bool) -> bool:
         """Return whether a boolean filter is missing, or matches."""
+        for value in self.values(name):
+            if value.lower() not in ("0", "1", "false", "true"):
+                raise DockerError(400, f"invalid filter '{name}={value}'")
         return self.allow(name, lambda value: (value.lower() in ("1", "true")) == is_true)
 
     def allow_until(self, create_ns: int) -> bool:

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import posixpath
 import stat
 from collections.abc import AsyncIterator
@@ -10,7 +11,7 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.box import Box, link_target
+from prism_cli.docker.box import MARK, Box, link_target
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
@@ -82,9 +83,16 @@ async def _pack_link(info: pb.FileInfo, name: str) -> AsyncIterator[bytes]:
 
 @route("GET", "/containers/{}/export")
 async def export(engine: Engine, call: Call, name: str) -> None:
-    """Send all files of a container."""
+    """Send the root file system of a container. As in Docker, mounts are left out."""
     async with engine.container(name).files() as box:
-        await _send_archive(call, box.read_archive("/", ""), {})
+        mounts = tuple(os.fsencode(f"{each}/") for each in (MARK, *box.targets))
+
+        def keep(entry: Entry) -> bool:
+            path = posixpath.normpath(b"/" + entry.path)
+            # Without the final slash, a directory that is a mount point stays.
+            return not (path if entry.kind is Kind.DIRECTORY else path + b"/").startswith(mounts)
+
+        await _send_archive(call, rewrite(box.read_archive("/", ""), keep), {})
 
 
 async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[str, str]) -> None:

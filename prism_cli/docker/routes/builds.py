@@ -14,6 +14,7 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
 from prism_contract.image_names import short_name
 from prism_formats.archive import local
+from prism_formats.dockerfile.parser import parse
 
 #: Parameters that would change the result, with the reason why they are refused.
 _REFUSED: Final = {
@@ -71,8 +72,12 @@ def _unpack(file: IO[bytes], root: Path, call: Call) -> Path:
     )
     if not labels:
         return given
-    if call.text("target"):
-        labels = f"\nFROM {call.text('target')}{labels}"
+    if target := call.text("target"):
+        instructions = parse(given.read_bytes().decode(errors="replace"))
+        stages = [each.text.lower().split()[-2:] for each in instructions if each.name == "FROM"]
+        if ["as", target.lower()] not in stages:  # FROM would pull an image with this name
+            raise DockerError(400, f'target stage "{target}" could not be found')
+        labels = f"\nFROM {target}{labels}"
     changed = root.with_name("Dockerfile")
     changed.write_bytes(given.read_bytes() + f"\n{labels}\n".encode())
     return changed

@@ -9,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.container import Container
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
-from prism_cli.docker.images import configuration_of
+from prism_cli.docker.images import configuration_of, is_id_of
 from prism_cli.docker.routes import views
 from prism_cli.docker.routes.volumes import ensure_volume
 from prism_cli.docker.settings import (
@@ -20,6 +20,7 @@ from prism_cli.docker.settings import (
 )
 from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, parse_signal
 from prism_client.aio.options import new_request_id
+from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name
 from prism_contract.limits import MIB
 from prism_contract.numerals import parse_integer
@@ -138,6 +139,7 @@ def _matches(engine: Engine, container: Container, filters: Filters) -> bool:
     settings = container.settings
     created_ns = container.create_ns
     image = settings.config["Image"]
+    has_exited = container.status == "exited"
     return (
         filters.allow_labels(settings.config["Labels"])
         and filters.allow("id", container.id.startswith)
@@ -146,9 +148,10 @@ def _matches(engine: Engine, container: Container, filters: Filters) -> bool:
         )
         and filters.allow_one_of("status", container.status)
         and filters.allow_one_of("health", container.health.status if container.health else "none")
-        and filters.allow_one_of("exited", str(container.exit_code) if container.runs else "")
+        and filters.allow_one_of("exited", str(container.exit_code) if has_exited else "")
         and filters.allow(
-            "ancestor", lambda it: short_name(it) == short_name(image) or it in container.image_id
+            "ancestor",
+            lambda it: short_name(it) == short_name(image) or is_id_of(it, container.image_id),
         )
         and filters.allow_one_of(
             "network", *(key for it in container.networks for key in (it.name, it.id))
@@ -173,8 +176,12 @@ async def prune(engine: Engine, call: Call) -> Any:
     for each in list(engine.containers.values()):
         has_labels = filters.allow_labels(each.settings.config["Labels"])
         if not each.is_running and has_labels and filters.allow_until(each.create_ns):
+            try:
+                await each.remove(force=False)
+            except PrismError as error:
+                engine.warn(f"cannot prune the container {each.name}: {error.message}")
+                continue
             size_bytes += each.box.disk_bytes if each.box else 0
-            await each.remove(force=False)
             removed.append(each.id)
     return {"ContainersDeleted": removed or None, "SpaceReclaimed": size_bytes}
 

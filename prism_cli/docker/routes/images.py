@@ -12,7 +12,13 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_cli.docker.box import MARK
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse, status_of
-from prism_cli.docker.images import configuration_of, join_reference, tags_of, untagged_reference
+from prism_cli.docker.images import (
+    configuration_of,
+    is_id_of,
+    join_reference,
+    tags_of,
+    untagged_reference,
+)
 from prism_cli.docker.routes import blanks
 from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters, format_time
@@ -114,7 +120,8 @@ async def list_all(engine: Engine, call: Call) -> Any:
             for tag in tags_of(image)
             if not patterns
             or any(
-                fnmatch.fnmatch(it, each)
+                # As in Docker, a wildcard matches no slash.
+                fnmatch.fnmatch(it, each) and it.count("/") == each.count("/")
                 for each in patterns
                 for it in (tag, tag.rpartition(":")[0])
             )
@@ -255,13 +262,20 @@ async def _pull(engine: Engine, call: Call, name: str) -> None:
 @route("POST", "/images/{}/push")
 async def push(engine: Engine, call: Call, name: str) -> None:
     """Let a node send an image to its registry, with the credentials of the project."""
-    reference, _ = await engine.images.find(join_reference(name, call.text("tag")))
+    name = join_reference(name, call.text("tag"))
+    references = []
+    if not re.search("[:@][^/]*$", name):  # docker push --all-tags
+        prefix = new_reference(engine, name).removesuffix("latest")
+        known = {each for image in await engine.images.all() for each in image.references}
+        references = sorted(each for each in known if each.startswith(prefix) and "@" not in each)
+    references = references or [(await engine.images.find(name))[0]]
 
     async def send() -> None:
         call.begin()
-        await call.write_json({"status": f"The push refers to repository [{reference}]"})
-        pushed = await push_image(engine.connection, reference)
-        await call.write_json({"status": "Pushed", "id": pushed.node_name})
+        for reference in references:
+            await call.write_json({"status": f"The push refers to repository [{reference}]"})
+            pushed = await push_image(engine.connection, reference)
+            await call.write_json({"status": "Pushed", "id": pushed.node_name})
 
     await with_progress(engine, call, send())
 
@@ -329,10 +343,8 @@ async def remove(engine: Engine, call: Call, name: str) -> Any:
     engine.images.forget()
     (reference, image) = await _find_on_all_nodes(engine, name)
     force = call.flag("force")
-    is_id = (
-        re.fullmatch("(sha256:)?[0-9a-f]+", name) and name.removeprefix("sha256:") in image.digest
-    )
     tags = tags_of(image)
+    is_id = is_id_of(name, image.digest) and f"{name}:latest" not in tags
     if is_id and len(tags) > 1 and not force:
         why = "image is referenced in multiple repositories"
         raise DockerError(409, f"conflict: unable to delete {name} (must be forced) - {why}")
@@ -357,13 +369,23 @@ async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> lis
     return done + ([{"Deleted": image.digest}] if len(references) == len(image.references) else [])
 
 
+def _merge_config(config: dict[str, Any], given: Fields) -> dict[str, Any]:
+    """Return a container's settings with those of a commit. Maps and variables are merged."""
+    merged = config | {key: value for key, value in given.raw.items() if value}
+    for key in ("ExposedPorts", "Labels", "Volumes"):
+        merged[key] = (config.get(key) or {}) | given.part(key).raw
+    names = {each.partition("=")[0] for each in given.texts("Env")}
+    kept = [each for each in config.get("Env") or () if each.partition("=")[0] not in names]
+    return merged | {"Env": given.texts("Env") + kept}
+
+
 @route("POST", "/commit")
 async def commit(engine: Engine, call: Call) -> None:
     """Make an image of the files and the settings of a container, without its mounts."""
     given = await call.json()
     container = engine.container(call.text("container"))
     engine.warn_ignored_parameters(call, "a commit", "author comment")
-    config = container.settings.config | {key: value for key, value in given.items() if value}
+    config = _merge_config(container.settings.config, Fields(given))
     repository = call.text("repo")
     request = pb.CommitSandboxRequest(
         image=new_reference(engine, repository and join_reference(repository, call.text("tag"))),

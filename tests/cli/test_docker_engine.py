@@ -1,0 +1,248 @@
+"""The Docker engine, with a fake cluster."""
+
+import asyncio
+import errno
+import io
+import json
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
+from urllib.parse import urlencode
+
+import h11
+import pytest
+from prism.image.v1 import image_pb2
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_cli.docker.binds import Bind
+from prism_cli.docker.box import Box
+from prism_cli.docker.container import Container
+from prism_cli.docker.engine import Engine
+from prism_cli.docker.health import Health
+from prism_cli.docker.http import Call, DockerError
+from prism_cli.docker.networks import Network
+from prism_cli.docker.output import STDOUT, Output
+from prism_cli.docker.routes import archives, builds, containers, images  # noqa: F401
+from prism_contract.causes import TIMEOUT_REASONS
+from prism_contract.errors import NotFoundError, PrismError
+
+_IMAGES = [
+    image_pb2.Image(
+        digest=f"sha256:{digits:0<64}",
+        references=[f"docker.io/library/{name}:latest" for name in names],
+        config_json='{"config": {"Cmd": ["sh"], "Hostname": "builder"}}',
+    )
+    for digits, names in (("cafe1db", ["app", "db", "cafe1"]), ("cafe2db", ["other"]))
+]
+
+
+async def _answer(_method: Any, request: Any) -> Any:
+    for image in _IMAGES:
+        if request.image in (image.digest, *image.references):
+            return image
+    raise NotFoundError("no such image")
+
+
+@pytest.fixture
+async def engine() -> AsyncIterator[Engine]:
+    engine = Engine(Mock(call=_answer), pb.CreateSandboxRequest(), {}, Mock())
+    with patch.object(engine.images, "all", return_value=_IMAGES):
+        yield engine
+    await _close(engine)
+
+
+async def _close(engine: Engine) -> None:
+    engine.containers.clear()
+    with patch("prism_cli.docker.engine.list_sandboxes", side_effect=NotFoundError("none")):
+        await engine.close()
+
+
+async def _ask(engine: Engine, line: str, body: bytes = b"", **query: Any) -> Any:
+    """Return the result of a handler, or else the body that it has sent."""
+    parser = h11.Connection(h11.SERVER)
+    text = urlencode({key: json.dumps(value).strip('"') for key, value in query.items()})
+    head = f"{line}?{text} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n"
+    parser.receive_data(head.encode() + body)
+    sent = bytearray()
+    writer = Mock(write=sent.extend, is_closing=lambda: False, drain=lambda: asyncio.sleep(0))
+    request: Any = parser.next_event()
+    result = await engine.handle(Call(parser, request, asyncio.StreamReader(), writer))
+    return sent.partition(b"\r\n\r\n")[2] if result is None else result
+
+
+async def _create(engine: Engine, **body: Any) -> Container:
+    data = json.dumps({"Image": "other", **body}).encode()
+    return engine.container(json.loads(await _ask(engine, "POST /containers/create", data))["Id"])
+
+
+def _tar(*names: str, data: bytes = b"") -> bytes:
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w") as tar:
+        for name in names:
+            info = tarfile.TarInfo(name)
+            info.size = len(data)
+            info.type = tarfile.DIRTYPE if name.endswith("/") else tarfile.REGTYPE
+            tar.addfile(info, io.BytesIO(data))
+    return file.getvalue()
+
+
+async def _stream(item: Any) -> AsyncIterator[Any]:
+    yield item
+
+
+async def _hang(*_: Any) -> None:
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("name", "count"), [("db", 1), ("cafe1", 1), ("cafe1d", 3)])
+async def test_only_an_id_removes_all_tags(engine: Engine, name: str, count: int) -> None:
+    done = await _ask(engine, f"DELETE /images/{name}", force=1)
+    assert sum("Untagged" in each for each in done) == count
+
+
+async def test_an_ambiguous_id_removes_no_image(engine: Engine) -> None:
+    with pytest.raises(DockerError, match="multiple IDs"):
+        await _ask(engine, "DELETE /images/cafe", force=1)
+
+
+async def test_filters_select_no_other_containers(engine: Engine) -> None:
+    container = await _create(engine)
+    container.status = "running"
+    container.runs = 1
+    assert await _ask(engine, "GET /containers/json", filters={"ancestor": ["cafe2"]})
+    for filters in ({"ancestor": ["db"]}, {"exited": ["0"]}):
+        assert not await _ask(engine, "GET /containers/json", filters=filters)
+    with pytest.raises(DockerError, match="invalid filter"):
+        await _ask(engine, "GET /images/json", filters={"dangling": ["yes"]})
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"Tty": True, "HostConfig": {"ConsoleSize": [-1, 80]}},
+        {"Healthcheck": {"Test": ["CMD", "a"], "Timeout": -1}},
+        {"HostConfig": {"Mounts": [{"Type": "bind", "Target": "/a"}]}},
+    ],
+)
+async def test_invalid_settings_fail_the_creation(engine: Engine, body: dict[str, Any]) -> None:
+    with pytest.raises(DockerError, match="invalid"):
+        await _create(engine, **body)
+
+
+async def test_settings_mean_the_same_as_in_docker(engine: Engine) -> None:
+    container = await _create(engine, HostConfig={"StorageOpt": {"size": "2GiB"}})
+    assert container.settings.spec.limits.disk_bytes == 2 << 30
+    assert not container.settings.config["Hostname"]
+    engine.networks.add(network := Network("net", labels={"com.docker.compose.project": ""}))
+    assert network.private
+
+
+async def test_a_prune_continues_after_a_failure(engine: Engine) -> None:
+    first = await _create(engine)
+    first.box = Mock(disk_bytes=1, delete=Mock(side_effect=PrismError("unreachable")))
+    second = await _create(engine)
+    assert (await _ask(engine, "POST /containers/prune"))["ContainersDeleted"] == [second.id]
+
+
+async def test_a_start_by_a_client_resets_the_restart_count(engine: Engine) -> None:
+    container = await _create(engine)
+    container.restarts = 3
+    with patch.object(Box, "create", side_effect=PrismError("full")), pytest.raises(DockerError):
+        await container.start()
+    assert container.restarts == 0
+
+
+async def test_a_restarting_container_takes_files_and_can_be_stopped(engine: Engine) -> None:
+    container = await _create(engine)
+    container.status = "restarting"
+    container.box = box = AsyncMock()
+    async with container.files(writes=True):
+        box.wake.assert_awaited_once()
+    with container.output.reading():
+        await container.kill(9)
+        assert not container.output.has_readers
+
+
+async def test_a_failed_start_keeps_the_buffered_archives(engine: Engine) -> None:
+    container = await _create(engine, Volumes={"/data": {}})
+    container.volumes["/data"].users.add("old")
+    assert container.postpone(io.BytesIO(b"secrets"), "")
+    container.box = box = Mock(write_archive=AsyncMock(side_effect=[PrismError("lost"), None]))
+    with pytest.raises(DockerError):
+        await container.start()
+    async with container.files():
+        assert box.write_archive.await_count == 2
+
+
+async def test_a_queued_sandbox_is_renewed_while_another_renewal_hangs(slack: float) -> None:
+    connection = Mock(call=_answer)
+    engine = Engine(connection, pb.CreateSandboxRequest(), {}, Mock(), lease_s=0.006)
+    (await _create(engine)).box = Mock(call=_hang)
+    queued = await _create(engine)
+    requests = asyncio.Queue[pb.UpdateSandboxRequest]()
+    connection.call = lambda _, request: requests.put(request)
+    with patch.object(Box, "create", _hang):
+        engine.spawn(queued.start())
+        try:
+            assert (await asyncio.wait_for(requests.get(), 2 * slack)).sandbox == queued.id[:12]
+        finally:
+            await _close(engine)
+
+
+async def test_an_export_has_no_files_of_mounts(engine: Engine) -> None:
+    container = await _create(engine)
+    archive = _tar(".prism-mounts", "keys/", "keys/secret", "keys2", "token")
+    container.box = Mock(targets=["/keys", "/token"], read_archive=lambda *_: _stream(archive))
+    data = await _ask(engine, f"GET /containers/{container.id}/export")
+    with tarfile.open(fileobj=io.BytesIO(data)) as tar:
+        assert tar.getnames() == ["keys", "keys2"]
+
+
+async def test_an_unknown_target_of_a_build_is_not_pulled_as_an_image(engine: Engine) -> None:
+    context = _tar("Dockerfile", data=b"FROM app AS Test")
+    with patch("prism_cli.docker.routes.builds.build_image", side_effect=PrismError("it builds")):
+        with pytest.raises(PrismError, match="it builds"):
+            await _ask(engine, "POST /build", context, labels={"a": "b"}, target="test")
+        with pytest.raises(DockerError, match="target stage"):
+            await _ask(engine, "POST /build", context, labels={"a": "b"}, target="node")
+
+
+async def test_a_health_check_that_times_out_fails_with_any_status() -> None:
+    check = {"Test": ["CMD", "a"], "Retries": 1}
+    health = Health.of({"Healthcheck": check, "WorkingDir": "", "User": ""})
+    assert health is not None
+    stream = Mock(receive=AsyncMock(return_value=pb.ExecExit(reason=min(TIMEOUT_REASONS))))
+    box = Mock(start_exec=AsyncMock(side_effect=[stream, EOFError]))
+    with patch("prism_cli.docker.health.asyncio", AsyncMock()), pytest.raises(EOFError):
+        await health.watch(box, Mock())
+    assert health.status == "unhealthy"
+
+
+async def test_a_reader_that_has_ended_buffers_no_output() -> None:
+    output = Output()
+    with output.reading() as reader:
+        reader.end()
+        await output.add(STDOUT, b"a")
+        assert not [piece async for piece in reader]
+
+
+@pytest.mark.parametrize("event", ["a full disk", "a write during the push"])
+async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"old")
+    remote = pb.FileInfo(type=pb.FILE_TYPE_REGULAR, mode=0o644)
+    remote.size_bytes = 3 if event == "a full disk" else 6
+    sandbox = pb.Sandbox(spec=pb.SandboxSpec(limits=pb.Limits(disk_bytes=100)))
+    bind = Bind(Mock(call=AsyncMock(return_value=remote)), sandbox, str(file), "/file", [])
+    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)):
+        await bind.push()
+    remote.size_bytes = 6
+    with patch("prism_cli.docker.binds.download", lambda *_, **__: _stream(Mock(data=b"result"))):
+        if event == "a full disk":
+            full = OSError(errno.ENOSPC, "full")
+            with patch("shutil.copyfileobj", side_effect=full), pytest.raises(PrismError):
+                await bind.pull(AsyncMock())
+        await bind.pull(AsyncMock())
+    assert file.read_bytes() == b"result"
