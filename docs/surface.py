@@ -40,6 +40,24 @@ _INTEGRATIONS: Final = (
 )
 #: The name of experimental attributes in the SDK. Experimental flags say so in their help.
 _EXPERIMENTAL_ATTRIBUTE: Final = "devices"
+#: Matches the names that only Prism's own programs use. docs/stability.md lists them for users.
+_INTERNAL: Final = re.compile(
+    "|".join(
+        (
+            r"sdk \w+\.\w*exec accepts (buffered|helper|listed_argv|omit_from_logs)=",
+            r"sdk \w+\.(from_proto|from_exit|__new__|__reduce__|__[gs]etstate__)\b",
+            r"sdk \w+\.__a?exit__(\(| accepts)",  # Python defines these arguments
+            r"sdk CopyResult\.add",
+            r"sdk PrismError\.metadata$",
+            r"sdk Submission\.(history_s|owners|settings|snapshot_id|times)$",
+            r"rest \w+ \S+(:prepareImport|:crash|/logins:\w+|/loginProvider) ",
+            r"prismctl (bench|node crash) ",
+            r"prism-agent (--runtime=fake|--probe|reads PRISM_PROBE)$",
+            r"prism-gateway (--wait-for-token|reads PRISM_WAIT_FOR_TOKEN)$",
+            r"prism\S+ reads PRISM_VERSION$",  # --version is not a setting
+        )
+    )
+)
 #: The classes whose constructors are for users. The SDK creates all other objects.
 _CONSTRUCTED: Final = ("Prism", "AsyncPrism")
 #: Kubernetes defines the keys below these values of the Helm chart.
@@ -62,7 +80,7 @@ def current() -> set[str]:
         names.update(_daemon(daemon))
     values = (DOCS.parent / "deploy/helm/prism/values.yaml").read_text(encoding="utf-8")
     names.update(_helm_values("helm ", yaml.safe_load(values)))
-    return names
+    return {name for name in names if not _INTERNAL.match(name)}
 
 
 def _stable_options(parameters: list[click.Parameter]) -> Iterator[click.Option]:

@@ -29,6 +29,11 @@ def test_each_stable_name_is_listed(current: set[str]) -> None:
     assert not new, "\n".join(["run `make docs` to add these to docs/surface.txt:", *new])
 
 
+def test_internal_names_are_not_promised(current: set[str]) -> None:
+    internal = re.compile("helper|buffered|listed_argv|from_proto|prepareImport|=fake")
+    assert not [name for name in current if internal.search(name)]
+
+
 def _describe(arguments: str) -> set[str]:
     source = f"class Files:\n    def read(self, {arguments}): ..."
     with griffe.temporary_visited_module(source) as module:
