@@ -4,9 +4,10 @@ import asyncio
 import copy
 import os
 import random
+import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -729,26 +730,52 @@ def send_known_recoveries(recoveries: int | None) -> Iterator[None]:
         extra_metadata.reset(token)
 
 
-async def complete(cleanup: Callable[[], Awaitable[object]]) -> None:
-    """Run a cleanup to its end, even if it is cancelled.
+async def complete(
+    cleanup: Callable[[], Awaitable[object]], after: BaseException | None = None
+) -> PrismError | None:
+    """Run a cleanup to its end, even if it is cancelled. Its error never replaces a cancellation.
 
     `asyncio.run` cancels all tasks when the main task fails, including tasks that are already
     cleaning up. A cancelled scope of anyio cancels its tasks repeatedly.
+
+    Args:
+        cleanup: Starts the cleanup.
+        after: An earlier error that the caller is about to raise. A cancellation that the caller
+            handles in `except` or `finally` counts as such an error too.
+
+    Returns:
+        The error of the cleanup, if there is an earlier error. Without one, it is raised instead.
     """
+    has_earlier_error = after is not None or isinstance(sys.exc_info()[1], asyncio.CancelledError)
     cancelled: asyncio.CancelledError | None = None
     # Run the cleanup a second time if `asyncio.run` has cancelled the cleanup task itself.
     for _ in range(2):
         work = asyncio.gather(cleanup())
         while not work.done():
             try:
-                await asyncio.shield(work)
+                await asyncio.wait((work,))
             except asyncio.CancelledError as error:
                 cancelled = error
         if not isinstance(work.exception(), asyncio.CancelledError):
             break
     if cancelled is not None:
         raise cancelled
+    if has_earlier_error and isinstance(failure := work.exception(), PrismError):
+        return failure
     work.result()
+    return None
+
+
+class CleanupStack(AsyncExitStack):
+    """An exit stack whose failed calls to the cluster do not replace the block's cancellation."""
+
+    async def __aexit__(self, kind: Any, error: Any, trace: Any, /) -> bool:
+        try:
+            return bool(await super().__aexit__(kind, error, trace))
+        except PrismError:
+            if not isinstance(error, asyncio.CancelledError):
+                raise
+            return False
 
 
 class Reconnection:

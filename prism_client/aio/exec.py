@@ -265,7 +265,8 @@ class AsyncExec(HintsMixin):
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         try:
             if self._exit is None and not self._is_lost:
-                await complete(self.kill)
+                if await complete(self.kill, after=error) is not None:
+                    return
                 # Wait for the exit, so that the command's ports and files are free after the block.
                 await wait_for(self.wait(output_limit=0), _KILL_TIMEOUT_S)
         except (asyncio.TimeoutError, PrismError):

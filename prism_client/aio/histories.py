@@ -13,9 +13,10 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.history_models import HistoryInfo, HistoryList
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.models import to_datetime
-from prism_client.aio.options import check_text, check_texts
+from prism_client.aio.options import check_list, check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
+from prism_client.enums import enum_name
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
 from prism_contract.limits import PAGE_SIZE_MAX
@@ -29,13 +30,13 @@ _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
 
 def kind_of(step: pb.Step) -> StepKind:
     """Return the kind of a step as a word."""
-    return cast("StepKind", pb.StepKind.Name(step.kind).removeprefix("STEP_KIND_").lower())
+    return cast("StepKind", enum_name(pb.StepKind.DESCRIPTOR, step.kind).lower())
 
 
 def command_of(step: pb.Step) -> str:
     """Return the command of a step as a string, or "". For `sh -c`, return only the script."""
     argv = step.argv
-    if step.kind == pb.STEP_KIND_MARK:  # a claim is a text, and no shell reads it
+    if step.kind == pb.STEP_KIND_MARK:  # the text of a mark needs no shell quoting
         return " ".join(argv)
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].endswith("sh")
     return argv[-1] if is_script else shlex.join(argv)
@@ -58,7 +59,7 @@ async def list_histories(
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
-        count = count + len(page.histories)
+        count += len(page.histories)
 
 
 async def list_steps(
@@ -119,7 +120,7 @@ class AsyncStep:
 
     @property
     def command(self) -> str:
-        """The command, the file call such as "write main.py", or a mark's claim. Else empty."""
+        """The command, the file call such as "write main.py", or a mark's text. Else empty."""
         return command_of(self._step)
 
     @property
@@ -277,8 +278,7 @@ class AsyncHistories:
             NotFoundError: The sandbox has no history, or its history has expired.
             InvalidArgumentError: A key or a number is invalid, or there are too many.
         """
-        if isinstance(remove, str):
-            raise TypeError(f"remove: {remove!r} must be in a list: [{remove!r}]")
+        check_list("remove", remove)
         request = pb.AnnotateHistoryRequest(
             sandbox=check_text("sandbox", sandbox),
             scores=_check_scores({} if scores is None else scores),

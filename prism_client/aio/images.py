@@ -11,6 +11,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.options import (
     SandboxOptions,
+    check_list,
     check_text,
     check_texts,
     make_request,
@@ -113,6 +114,7 @@ async def import_image(
         if sent_bytes > furthest_bytes:
             on_progress(sent_bytes - furthest_bytes)
             furthest_bytes = sent_bytes
+            reconnection.reset()  # a later outage gets its own timeout
 
     while True:
         try:
@@ -167,6 +169,7 @@ async def commit_sandbox(
         RemoteError: The sandbox has no disk that can be used, or an argument is invalid.
         UnreachableError: No control node accepts a connection.
     """
+    check_list("changes", changes)
     request = pb.CommitSandboxRequest(
         sandbox=sandbox, image=check_text("image", image), changes=changes
     )

@@ -1,4 +1,4 @@
-"""Creates, finds and deletes one sandbox. A failed creation leaves no sandbox behind."""
+"""Creates, finds and deletes one sandbox. A sandbox that fails to start is deleted."""
 
 from contextlib import suppress
 from typing import Final

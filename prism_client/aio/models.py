@@ -83,7 +83,7 @@ class SandboxInfo:
     def from_proto(cls, sandbox: pb.Sandbox) -> "SandboxInfo":
         """Return the description of a sandbox."""
         limits = sandbox.spec.limits
-        on_node_loss = pb.OnNodeLoss.Name(sandbox.spec.on_node_loss or pb.ON_NODE_LOSS_LOST)
+        on_node_loss = sandbox.spec.on_node_loss or pb.ON_NODE_LOSS_LOST
         return cls(
             id=sandbox.id,
             name=sandbox.name,
@@ -107,7 +107,7 @@ class SandboxInfo:
             can_save_memory=sandbox.can_save_memory,
             restored_step=sandbox.restored_step if sandbox.recoveries else None,
             lost_programs=[*sandbox.lost_programs],
-            on_node_loss=on_node_loss.removeprefix("ON_NODE_LOSS_").lower(),
+            on_node_loss=enum_name(pb.OnNodeLoss.DESCRIPTOR, on_node_loss).lower(),
             unprotected_reason=sandbox.spec.unprotected_reason or None,
         )
 

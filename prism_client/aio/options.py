@@ -254,6 +254,12 @@ def check_texts(name: str, values: Mapping[str, str] | None) -> Mapping[str, str
     return values
 
 
+def check_list(name: str, value: object) -> None:
+    """Raise a TypeError for a single value in place of a list: a text would give its letters."""
+    if isinstance(value, str) or not isinstance(value, Iterable | bool | None):
+        raise TypeError(f"{name}: {value!r} must be in a list: [{value!r}]")
+
+
 def _check_numbers(name: str, values: Mapping[str, int]) -> Mapping[str, int]:
     if not isinstance(values, Mapping):
         raise TypeError(f'{name}: {values!r} must be a dictionary, such as {{"nvidia.com/gpu": 1}}')
@@ -325,7 +331,7 @@ def to_seconds(name: str, duration: float | str) -> float:
     if not isinstance(duration, Real) or isinstance(duration, bool):
         raise TypeError(f'{name}: {duration!r} must be seconds, or text such as "10m"')
     # The negated comparison also rejects NaN.
-    if not duration <= DURATION_S_MAX:
+    if duration < -DURATION_S_MAX or not duration <= DURATION_S_MAX:
         raise InvalidArgumentError(
             f"{name}: {duration} is out of range: at most a hundred years", field=name
         )
@@ -432,7 +438,8 @@ def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
     if args is False:
         if check is None and timeout is None:
             return None
-        raise InvalidArgumentError("ready_check: give start_command too", field="ready_check")
+        name = "ready_timeout" if check is None else "ready_check"
+        raise InvalidArgumentError(f"{name}: give start_command too", field=name)
     start = pb.StartCommand(args=() if args is True else tuple(args), ready_timeout=timeout)
     if check is not None:
         start.MergeFrom(parse_ready_check(check))
@@ -492,9 +499,7 @@ def _check_types(options: SandboxOptions) -> None:
         "start_command",
         "reset",
     ):
-        value = options.get(name)
-        if isinstance(value, str) or not isinstance(value, Iterable | bool | None):
-            raise TypeError(f"{name}: {value!r} must be in a list: [{value!r}]")
+        check_list(name, options.get(name))
     for name in ("name", "snapshot", "runtime", "downloads", "node"):
         check_text(name, options.get(name) or "")
     for name, words, default in (

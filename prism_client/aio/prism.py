@@ -345,8 +345,11 @@ class AsyncPrism(HintsMixin):
         services = await start_project(self._connection, project, options, on_output)
         try:
             yield services
-        finally:
-            await complete(lambda: self.delete_many(services.values()))
+        except BaseException as error:
+            if failure := await complete(lambda: self.delete_many(services.values()), after=error):
+                logger.warning("some services were not deleted: %s", failure)
+            raise
+        await complete(lambda: self.delete_many(services.values()))
 
     async def sandboxes(
         self, *, labels: Mapping[str, str] | None = None, all_regions: bool = False

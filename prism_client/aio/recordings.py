@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -60,15 +61,15 @@ class AsyncRecordings:
             WrongStateError: A part of the recording cannot be read now.
         """
         unfinished = f"{os.fspath(path)}.{new_request_id()}"
-        with await asyncio.to_thread(open, unfinished, "xb") as file:
-            try:
+        try:
+            # Not in a thread, where a cancellation would leave the file open.
+            with open(unfinished, "xb") as file:  # noqa: ASYNC230
                 async for data in export_recording(self._connection, name):
                     await asyncio.to_thread(file.write, data)
-                file.flush()
-                os.replace(unfinished, path)
-            except BaseException:
+            os.replace(unfinished, path)
+        finally:
+            with suppress(FileNotFoundError):
                 os.unlink(unfinished)
-                raise
 
     async def import_(self, path: str | Path, name: str) -> RecordingInfo:
         """Create a recording from a file that `export` has written.

@@ -66,7 +66,7 @@ class ReverseForwarder:
         self._target = target
         self._request = pb.ReverseForwardRequest(sandbox=sandbox.id, port=check_port(port))
         self._on_error = on_error
-        #: The recoveries of the sandbox in which the node listens; -1 while no node listens.
+        #: The sandbox's recovery count when the node began to listen; -1 while no node listens.
         self._recoveries = -1
         self._error: PrismError | None = None
         self._has_listened = asyncio.Event()

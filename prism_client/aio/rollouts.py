@@ -21,9 +21,9 @@ ATTEMPTS: Final = 6
 _PAUSE_MAX_S: Final = 30
 #: A program can provoke these on an overcommitted node, but they also hit innocent ones.
 _PRESSURES: Final = frozenset({"NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE"})
-#: Metadata of an error whose attempts are used up. A rollout is not repeated for its grader.
+#: Metadata key that marks an error as final, so that a rollout does not retry a failed `grade`.
 _EXHAUSTED: Final = "attempts"
-#: A sandbox that has one core does not count as waiting (docs/adr/0239).
+#: With one reserved core, a timeout is never blamed on a busy node (docs/adr/0239).
 _RESERVED_MILLICORES: Final = 1000
 
 
@@ -95,9 +95,9 @@ class Scoring:
             return sandbox is not None or self.has_submission
         if sandbox is None or is_fault(error):
             faults.append(_cause(error))
-            # A shortage that follows the work into each new sandbox comes from the work.
-            has_followed = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
-            return sandbox is not None and has_followed
+            # If the last two attempts both ran out of memory or disk, the work is the cause.
+            is_repeated = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
+            return sandbox is not None and is_repeated
         if self.asks_model or self._reserved_millicores:
             return True
         limits = sandbox._sandbox.spec.limits

@@ -1,6 +1,7 @@
 """A sandbox, for asyncio."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -28,6 +29,7 @@ from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, Snapsh
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import (
     SandboxOptions,
+    check_list,
     check_text,
     check_texts,
     make_request,
@@ -66,6 +68,8 @@ from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
 
+logger = logging.getLogger(__name__)
+
 OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
 
@@ -91,7 +95,7 @@ class AsyncSandbox(HintsMixin):
         sandbox: pb.Sandbox,
         origin: snapshot_pb2.Snapshot | None = None,
     ) -> None:
-        #: The snapshot from which it has started, if known. Another region may have its own one.
+        #: The snapshot that the sandbox started from; None if unknown or from another region.
         self._origin = origin if origin and connection.to(sandbox) is connection else None
         self._connection = connection = connection.to(sandbox)
         #: The last known record of the sandbox, which may still be starting.
@@ -171,8 +175,9 @@ class AsyncSandbox(HintsMixin):
     async def __aenter__(self) -> "AsyncSandbox":
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await complete(self.delete)
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if failure := await complete(self.delete, after=error):
+            logger.warning("sandbox %s was not deleted: %s", self.name, failure)
 
     # ── Commands ─────────────────────────────────────────────────────────────────────────────────
 
@@ -216,8 +221,8 @@ class AsyncSandbox(HintsMixin):
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped.
-            listed_argv: As for `start_exec`.
-            helper: As for `start_exec`.
+            listed_argv: Internal. As for `start_exec`.
+            helper: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -296,12 +301,12 @@ class AsyncSandbox(HintsMixin):
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running if this program stops reading its output. Then only the last 16 MiB
                 are kept.
-            listed_argv: The command line to show in command lists and in the history, if `command`
-                is a wrapper script.
-            helper: Marks an internal command of a tool. Command lists, logs and the history leave
-                it out. It must be idempotent, because it can run again after the loss of a node.
-            omit_from_logs: Leaves the output out of the sandbox's logs, such as binary data.
-            buffered: Promises that you only call `wait` or `communicate`, and do nothing that
+            listed_argv: Internal. The command line to show in command lists and in the history, if
+                `command` is a wrapper script.
+            helper: Internal. Command lists, logs and the history leave the command out.
+                It must be idempotent, because it can run again after the loss of a node.
+            omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
+            buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
                 depends on the command until then. A restorable sandbox then starts it sooner.
         """
         if on_disconnect not in _ON_DISCONNECT:
@@ -514,6 +519,8 @@ class AsyncSandbox(HintsMixin):
             NoCapacityError: The node lacks the resources. Nothing has changed.
             WrongStateError: The sandbox has no network and cannot get one; see `allow`.
         """
+        check_list("allow", allow)
+        check_list("allow_dns", allow_dns)
         limits = pb.Limits(
             cpu_millicores=to_millicores("cpu", cpu),
             memory_bytes=to_bytes("memory", memory),

@@ -8,7 +8,7 @@ from prism.secret.v1 import secret_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import SecretInfo
-from prism_client.aio.options import check_text
+from prism_client.aio.options import check_list, check_text
 
 
 class AsyncSecrets:
@@ -51,9 +51,10 @@ class AsyncSecrets:
         Raises:
             AlreadyExistsError: There is a secret with this name and another value.
         """
+        check_list("hosts", hosts)
         request = pb.CreateSecretRequest(
             name=check_text("name", name),
-            value=check_text("value", value),
+            value=_check_value(value),
             hosts=hosts,
             header=header,
             replace=replace,
@@ -70,3 +71,10 @@ class AsyncSecrets:
         """
         request = pb.DeleteSecretRequest(name=check_text("name", name))
         await self._connection.call(lambda stubs: stubs.secrets.DeleteSecret, request)
+
+
+def _check_value(value: object) -> str:
+    """Like `check_text`, but the error does not show the secret."""
+    if not isinstance(value, str):
+        raise TypeError(f"value: must be text, not {type(value).__name__}")
+    return check_text("value", value)

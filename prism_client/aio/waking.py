@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
-from prism_client.aio.watching import PAUSED, READY, SAVED, wait_until
+from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_until
 from prism_client.ports import wakes
 from prism_contract.errors import PrismError
 from prism_contract.names import NO_WAKE
@@ -21,6 +21,7 @@ _WAKE_TIMEOUT_S: Final = 30.0
 _PROBE_MIN_S: Final = 0.02
 #: The longest such delay. It is short, because a client waits for the connection.
 _PROBE_MAX_S: Final = 0.5
+_STOPPING: Final = pb.SANDBOX_STATE_STOPPING
 _ENDED: Final = (
     pb.SANDBOX_STATE_FAILED,
     pb.SANDBOX_STATE_LOST,
@@ -49,6 +50,14 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
     Raises:
         PrismError: The cluster refuses to wake the sandbox.
     """
+    if may_wake(sandbox) and sandbox.state == _STOPPING and not sandbox.has_saved_memory:
+        # The cluster refuses a start until the stop has finished.
+        sandbox = await wait_until(
+            connection,
+            sandbox,
+            pb.SANDBOX_STATE_STOPPED,
+            is_enough=lambda it: it.state != _STOPPING,
+        )
     if not may_wake(sandbox):
         return False
     key = new_request_id()
@@ -73,6 +82,8 @@ async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
         PrismError: The sandbox does not start running again.
     """
     if sandbox.state != READY and await wake(connection, sandbox):
+        if sandbox.reason == "RESUME_FAILED":  # this reason is from an earlier attempt
+            sandbox = await get_latest(connection, sandbox)
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))
 
 

@@ -83,9 +83,12 @@ async def warm_images(
             on_result(results[reference])
 
     await warming.load_initial_images()
-    async with TaskGroup() as workers:
-        for _ in range(jobs):
-            workers.create_task(work())
+    try:
+        async with TaskGroup() as workers:
+            for _ in range(jobs):
+                workers.create_task(work())
+    except Exception as group:  # noqa: BLE001  (Python 3.10 has no ExceptionGroup)
+        raise getattr(group, "exceptions", [group])[0] from None
     return await warming.check(list(results.values()))
 
 

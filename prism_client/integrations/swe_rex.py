@@ -233,7 +233,8 @@ class PrismDeployment(AbstractDeployment):
             )
         except BaseException:
             self._runtime = None
-            await self.stop()
+            with suppress(PrismError):  # it would hide the first error, or a cancellation
+                await self.stop()
             raise
 
     async def stop(self) -> None:

@@ -40,7 +40,7 @@ class Step:
 
     @property
     def command(self) -> str:
-        """The command, the file call such as "write main.py", or a mark's claim. Else empty."""
+        """The command, the file call such as "write main.py", or a mark's text. Else empty."""
         return self._async.command
 
     @property

@@ -102,8 +102,8 @@ class Sandbox(HintsMixin):
     def __enter__(self) -> "Sandbox":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        run(self._async.__aexit__(*_))
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        run(self._async.__aexit__(_kind, error, _trace))
 
     def exec(
         self,
@@ -145,8 +145,8 @@ class Sandbox(HintsMixin):
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped.
-            listed_argv: As for `start_exec`.
-            helper: As for `start_exec`.
+            listed_argv: Internal. As for `start_exec`.
+            helper: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -211,12 +211,12 @@ class Sandbox(HintsMixin):
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running if this program stops reading its output. Then only the last 16 MiB
                 are kept.
-            listed_argv: The command line to show in command lists and in the history, if `command`
-                is a wrapper script.
-            helper: Marks an internal command of a tool. Command lists, logs and the history leave
-                it out. It must be idempotent, because it can run again after the loss of a node.
-            omit_from_logs: Leaves the output out of the sandbox's logs, such as binary data.
-            buffered: Promises that you only call `wait` or `communicate`, and do nothing that
+            listed_argv: Internal. The command line to show in command lists and in the history, if
+                `command` is a wrapper script.
+            helper: Internal. Command lists, logs and the history leave the command out.
+                It must be idempotent, because it can run again after the loss of a node.
+            omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
+            buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
                 depends on the command until then. A restorable sandbox then starts it sooner.
         """
         return Exec(

@@ -151,7 +151,7 @@ class Images:
             on_result: Called when an image is done, to show the progress. It must not block.
 
         Returns:
-            One result for each image, in the same order.
+            One result for each distinct reference, in the same order.
 
         Raises:
             PrismError: No node can pull images, or the cluster does not answer.

@@ -3,12 +3,14 @@
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create import request, spec_file
+from prism_client import AsyncSandbox, AsyncSecrets
 from prism_client.aio import options
 from prism_client.compose.service import PRISM_OPTIONS
 from prism_client.spec_texts import describe_mount, parse_mount
@@ -153,3 +155,28 @@ def test_a_mount_is_an_image_with_a_path_or_only_a_path(
 def test_other_mounts_are_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError, match="IMAGE:PATH"):
         parse_mount(text)
+
+
+async def test_a_text_is_not_taken_as_a_list_of_its_letters() -> None:
+    sandbox = AsyncSandbox(Mock(), pb.Sandbox())
+    for call in (
+        lambda: sandbox.update(allow_dns="mirror"),
+        lambda: sandbox.update(allow="10.0.0.1"),
+        lambda: sandbox.commit("app", changes="USER app"),
+        lambda: AsyncSecrets(Mock()).create("KEY", "value", hosts="mirror"),
+    ):
+        with pytest.raises(TypeError, match="must be in a list"):
+            await call()
+
+
+async def test_the_error_for_a_secret_of_a_wrong_type_does_not_show_the_secret() -> None:
+    value: Any = b"hunter2"
+    with pytest.raises(TypeError) as raised:
+        await AsyncSecrets(Mock()).create("KEY", value)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(("name", "value"), [("ready_timeout", 5), ("history", float("-inf"))])
+def test_the_error_names_the_option_that_was_given(name: str, value: float) -> None:
+    with pytest.raises(InvalidArgumentError, match=f"^{name}: "):
+        options.make_request("host", {name: value})

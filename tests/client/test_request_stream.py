@@ -2,6 +2,7 @@
 
 import io
 import os
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -10,7 +11,7 @@ from prism_client.aio.images import import_image
 from prism_client.config import ClientConfig
 from prism_contract import errors
 from prism_contract.rpc.status import RemoteError
-from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.fakes.prism import BROKEN, FakePrism
 
 
 async def test_the_servers_error_is_raised_although_requests_are_under_way(
@@ -34,3 +35,24 @@ async def test_an_import_from_a_pipe_is_not_repeated(fake: FakePrism, config: Cl
     with os.fdopen(reader, "rb") as pipe, pytest.raises(RemoteError, match="an election"):
         await import_image(connection, pipe)
     await connection.close()
+
+
+async def test_each_outage_of_a_long_import_has_its_own_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now_s = 0
+
+    class Archive(io.BytesIO):
+        def read(self, _size: int | None = -1) -> bytes:
+            nonlocal now_s
+            now_s += 3600
+            return super().read(1)
+
+    # Each attempt begins with a header, and sends one byte more than the previous attempt.
+    writes = [True, BROKEN, True, True, BROKEN, True, True, True]
+    call = Mock(write=AsyncMock(side_effect=writes), finish=AsyncMock())
+    monkeypatch.setattr("prism_client.aio.images.RequestStream", Mock(return_value=call))
+    monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 0.001)
+    monkeypatch.setattr("prism_client.failures.time", Mock(monotonic=lambda: now_s))
+    await import_image(Mock(timeout_s=30, connect=AsyncMock(return_value=Mock())), Archive(b"ab"))
+    call.finish.assert_awaited_once()

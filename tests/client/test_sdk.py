@@ -9,9 +9,12 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from prism.history.v1 import history_pb2
 from prism.image.v1 import image_pb2
+from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import (
@@ -32,7 +35,10 @@ from prism_client import (
 )
 from prism_client.aio.batches import split_into_chunks
 from prism_client.aio.connection import Connection
+from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import READY, wait_until
+from prism_client.config import ClientConfig
+from prism_client.ports import WAKE
 from prism_contract import errors
 from tests.rigs.fakes.prism import FakePrism
 from tests.rigs.programs import run_program
@@ -432,3 +438,36 @@ async def test_a_cancelled_create_many_leaves_no_sandbox(fake: FakePrism) -> Non
 def test_chunks_have_a_limited_number_of_items_and_bytes() -> None:
     assert list(split_into_chunks([1, 1, 1], 2)) == [[0, 1], [2]]
     assert list(split_into_chunks([2**20, 2**20, 1], 500)) == [[0, 1], [2]]
+
+
+def test_values_of_a_newer_cluster_are_no_error(fake: FakePrism, prism: Prism) -> None:
+    unknown: Any = 99
+    fake.put("web", spec=pb.SandboxSpec(on_node_loss=unknown))
+    fake.steps = [history_pb2.Step(kind=unknown)]
+    assert prism.sandboxes()[0].on_node_loss == "99"
+    assert prism.history("web")[0].kind == "99"
+
+
+def test_warm_raises_the_error_of_its_callback(fake: FakePrism, prism: Prism) -> None:
+    node = node_pb2.Node(name="one", state=node_pb2.NODE_STATE_READY, pulls_images=True)
+    fake.answers["ListNodes"] = node_pb2.ListNodesResponse(nodes=[node])
+    with pytest.raises(BrokenPipeError):
+        prism.images.warm(["app"], on_result=Mock(side_effect=BrokenPipeError))
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "next_state"),
+    [
+        (pb.SANDBOX_STATE_PAUSED, "RESUME_FAILED", pb.SANDBOX_STATE_PAUSED),
+        (pb.SANDBOX_STATE_STOPPING, "", pb.SANDBOX_STATE_STOPPED),
+    ],
+)
+async def test_a_request_wakes_a_sandbox_that_is_stopping_or_has_failed_to_resume(
+    fake: FakePrism, config: ClientConfig, state: int, reason: str, next_state: int
+) -> None:
+    record = fake.put("web", state, reason=reason, spec=pb.SandboxSpec(labels=WAKE))
+    fake.put("web", next_state)
+    connection = Connection(config)
+    await ensure_running(connection, record)
+    await connection.close()
+    assert fake.sandboxes["sb-web"].state == READY

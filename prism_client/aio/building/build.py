@@ -22,9 +22,9 @@ from prism_client.aio.building import cache
 from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context
 from prism_client.aio.building.files import StageFiles
-from prism_client.aio.building.plan import Stage, make_plan, needs_platform
+from prism_client.aio.building.plan import Stage, make_plan, matches_platform, needs_platform
 from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
-from prism_client.aio.connection import Connection
+from prism_client.aio.connection import CleanupStack, Connection
 from prism_client.aio.images import (
     import_image,
     list_images,
@@ -118,7 +118,7 @@ async def build_image(
     text = await asyncio.to_thread(_read, dockerfile)
     build_args = options.get("args") or {}
     instructions = parse(text)
-    async with AsyncExitStack() as stack:
+    async with CleanupStack() as stack:
         build = _Build(connection, Context(root, dockerfile), options, sandbox_options, stack)
         platform = await build.find_platform() if needs_platform(instructions) else {}
         stages, by_name = make_plan(instructions, options.get("target", ""), build_args, platform)
@@ -277,9 +277,17 @@ class _Build:
             self._keys[id(stage)] = keys[-1]
         return keys
 
+    def _find_stage(self, name: str) -> Stage | None:
+        """Return the stage that `--from` names; None if the name is that of an image."""
+        stage = self.by_name.get(name.lower())
+        # The plan is made before the ONBUILD instructions of base images are known.
+        if stage is not None and id(stage) not in self._built:
+            raise ClientError(f"ONBUILD cannot use the stage {name}, which has not been built")
+        return stage
+
     def _key_of(self, name: str) -> str:
         """Return the key of a stage, or the name and the digest of an image."""
-        stage = self.by_name.get(name.lower())
+        stage = self._find_stage(name)
         if stage is not None:
             return self._keys[id(stage)]
         image = str(parse_image(name))
@@ -295,6 +303,7 @@ class _Build:
                 with suppress(ClientError):
                     builder.files.sandbox = await self._create(cache.reference(keys[number]))
                     builder.files.lacks_workspace = False
+                    builder.is_isolated = False
                     return number
         return 0
 
@@ -417,7 +426,7 @@ class _Build:
 
     async def _find_source(self, name: str) -> AsyncSandbox:
         """Return the sandbox of a stage, or one with the files of an image."""
-        stage = self.by_name.get(name.lower())
+        stage = self._find_stage(name)
         if stage is not None:
             return self._built[id(stage)].sandbox
         if name not in self._images:
@@ -448,7 +457,7 @@ class _Build:
         if not wanted:
             return
         actual = f"linux/{image.get('architecture')}"
-        if wanted.split("/")[:2] != actual.split("/"):
+        if not matches_platform(wanted, actual):
             raise start.error(f"--platform={wanted}: the node has {actual}")
 
 

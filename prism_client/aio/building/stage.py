@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -25,6 +25,7 @@ from prism_client.aio.building.packing import Owner
 from prism_client.aio.building.patterns import Patterns
 from prism_client.aio.building.plan import check_step, read_argument
 from prism_client.aio.building.tarballs import is_tarball, unpack
+from prism_client.aio.connection import CleanupStack
 from prism_client.aio.results import Result
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError
@@ -61,7 +62,7 @@ class BuildError(ClientError):
 
 
 def to_build_error(step: Instruction, error: PrismError | OSError) -> BuildError:
-    """Return the error with the line of its instruction. A fault of the cluster stays one."""
+    """Return the error with the line of its instruction. The origin `cluster` is kept."""
     metadata = {"line": str(step.line)}
     if isinstance(error, PrismError) and error.origin == "cluster":
         metadata["origin"] = error.origin
@@ -215,7 +216,7 @@ class StageBuilder:
             if value not in _RUN_FLAGS.get(name, (value,)):
                 raise step.error(f"--{name}={value} is not supported")
         environment = {**self.proxies, **self.variables()}
-        async with AsyncExitStack() as mounts:
+        async with CleanupStack() as mounts:
             await mount_all(
                 step,
                 files=self.files,
@@ -333,7 +334,7 @@ class StageBuilder:
             if is_remote(source):
                 if not self.may_download:
                     raise step.error(f"{source} is not downloaded here: use RUN with curl or git")
-                await self._download(step, source, target, owner)
+                await self._download(step, source, target, owner, exclude)
                 continue
             if step.flag("checksum"):
                 raise step.error("--checksum is only for downloads")
@@ -360,19 +361,23 @@ class StageBuilder:
         else:
             await self.files.send_source(found, target, owner, exclude)
 
-    async def _download(self, step: Instruction, url: str, target: str, owner: Owner) -> None:
+    async def _download(
+        self, step: Instruction, url: str, target: str, owner: Owner, exclude: Patterns
+    ) -> None:
         """Copy a file or a Git repository from the internet."""
+        checksum = expand(step.flag("checksum"), self.variables(), step.escape)
         with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
             path = Path(directory, "download")
             if is_repository(url):
                 keep_git = step.has_flag("keep-git-dir")
-                found = await asyncio.to_thread(clone, url, path, self._network, keep_git=keep_git)
-                await self.files.send_source(Source("", found), target, owner)
+                found = await asyncio.to_thread(
+                    clone, url, path, self._network, checksum, keep_git=keep_git
+                )
+                await self.files.send_source(Source("", found), target, owner, exclude)
                 return
-            name = posixpath.basename(urlsplit(url).path)
+            name = posixpath.basename(unquote(urlsplit(url).path))
             if not name and target.endswith("/"):
                 raise step.error(f"{url} has no file name: add one to the destination")
-            checksum = expand(step.flag("checksum"), self.variables(), step.escape)
             await asyncio.to_thread(download, url, path, self._network, checksum)
             await self._add_file(step, Source(name, path), target, owner, unpacks=False)
 
