@@ -1,9 +1,10 @@
 """Reads the fields of requests, and says which one is wrong. Writes times as E2B does."""
 
 import hashlib
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -27,6 +28,8 @@ _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000
 #: Enough for a time in milliseconds.
 _DIGITS_MAX: Final = 15
+#: JSON can contain lone surrogates, which UTF-8 cannot encode.
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 #: Key of the ASGI scope, for the fields that the body of the request may have.
 _BODY_SCHEMA_KEY: Final = "prism.e2b.fields"
 
@@ -81,6 +84,10 @@ def parse_object(body: bytes) -> dict[str, Any]:
     return value
 
 
+def _is_text(value: object) -> TypeGuard[str]:
+    return isinstance(value, str) and (value.isascii() or not _SURROGATE.search(value))
+
+
 def get_text(fields: Mapping[str, Any], name: str, default: str = "") -> str:
     """Return a field that is text.
 
@@ -90,7 +97,7 @@ def get_text(fields: Mapping[str, Any], name: str, default: str = "") -> str:
     value = fields.get(name)
     if value is None:
         return default
-    if not isinstance(value, str):
+    if not _is_text(value):
         raise InvalidArgumentError(f"{name}: must be text", field=name)
     return value
 
@@ -132,7 +139,7 @@ def get_texts(fields: Mapping[str, Any], name: str) -> dict[str, str]:
     value = fields.get(name)
     if value is None:
         return {}
-    if not isinstance(value, dict) or not all(isinstance(each, str) for each in value.values()):
+    if not isinstance(value, dict) or not all(map(_is_text, (*value, *value.values()))):
         raise InvalidArgumentError(f"{name}: must be an object whose values are text", field=name)
     return value
 
@@ -143,8 +150,10 @@ def get_list(fields: Mapping[str, Any], name: str) -> list[str]:
     Raises:
         InvalidArgumentError: The value has another type, or is not valid.
     """
-    value = fields.get(name) or []
-    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
+    value = fields.get(name)
+    if value is None:
+        return []
+    if not isinstance(value, list) or not all(map(_is_text, value)):
         raise InvalidArgumentError(f"{name}: must be a list of texts", field=name)
     return value
 

@@ -21,8 +21,8 @@ from prism_gateway.responses import RefusedError, Scope
 _RECORDS_MAX: Final = 10_000
 #: An older record is read again, because users can change the labels.
 _RECORD_TTL_S: Final = 0.5
-#: The lifetime for requests with a token. Their record decides no access, but only defaults such as
-#: the user. So commands need no control node.
+#: The lifetime for requests with a token. They use the record only for defaults such as the
+#: user. So commands need no control node.
 _DEFAULTS_TTL_S: Final = 600.0
 #: The record of a sandbox that needs a token for everything.
 _CLOSED: Final = Record(is_e2b=False)
@@ -56,12 +56,13 @@ class SandboxGuard:
             NotFoundError: There is no such sandbox, and the cluster needs no tokens.
         """
         key = connection, sandbox_id
-        read_s, record = self._records.pop(key, (float("-inf"), _CLOSED))
+        read_s, record = self._records.get(key, (float("-inf"), _CLOSED))
         if time.monotonic() - read_s > (
             _DEFAULTS_TTL_S if has_token and record.is_e2b else _RECORD_TTL_S
         ):
             read_s, record = await self._reading.run(key, lambda: self._read(*key))
         self._records[key] = read_s, record
+        self._records.move_to_end(key)
         if len(self._records) > _RECORDS_MAX:
             self._records.popitem(last=False)
         return record

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from prism.access.v1 import access_pb2 as pb
 
@@ -46,6 +47,8 @@ class Keys:
         #: Monotonic time at which the list was requested.
         self._read_s = float("-inf")
         self._reading = SharedCalls[None]()
+        #: Monotonic time at which `find` first saw each client's connection, and so its token.
+        self._first_seen_s: WeakKeyDictionary[Connection, float] = WeakKeyDictionary()
         #: The requests in progress that `admit` has allowed, with their keys.
         self._admitted: dict[asyncio.Timeout, frozenset[str]] = {}
 
@@ -132,10 +135,12 @@ class Keys:
         me = await get_caller(connection)
         if not me.tokens_required:
             return ""
-        # The token can be newer than the cached list, and than a refresh in progress.
+        # The token can be newer than the cached list, and than a refresh in progress. After a
+        # rotation, an older list has the same id with the previous key.
+        first_seen_s = self._first_seen_s.setdefault(connection, time.monotonic())
         for _ in range(3):
             for key, (_, token_id) in (await self._read()).items():
-                if token_id == me.token_id:
+                if token_id == me.token_id and self._read_s >= first_seen_s:
                     return key
             await self._reading.run(None, self._refresh)
         return ""

@@ -25,7 +25,7 @@ from prism_client.aio.watching import list_and_watch
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import NO_WAKE
-from prism_gateway.cluster import Cluster, public_id
+from prism_gateway.cluster import Cluster, get_sandbox, public_id
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.records import (
     PAUSED_AT_TIMEOUT,
@@ -141,6 +141,14 @@ async def _set_expiration(
     await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
 
 
+def _pause_time_of(sandbox: pb.Sandbox) -> datetime | None:
+    """Return when to pause a sandbox; None if it does not run, or its timeout deletes it."""
+    is_running = sandbox.state == pb.SANDBOX_STATE_READY
+    return (
+        timeout_end_of(sandbox) if is_running and read_record(sandbox.spec.labels).pause_s else None
+    )
+
+
 def _expires_too_early(sandbox: pb.Sandbox, end: datetime) -> bool:
     """Return whether a sandbox that is paused at `end` would be deleted too early.
 
@@ -213,23 +221,26 @@ class Pauser:
     def _schedule(self, sandbox: pb.Sandbox) -> None:
         """Record when to pause a sandbox, or when to postpone its deletion."""
         self._running.pop(sandbox.id, None)
-        if sandbox.state == pb.SANDBOX_STATE_READY and (end := timeout_end_of(sandbox)):
+        if end := _pause_time_of(sandbox):
             time_s = 0.0 if _expires_too_early(sandbox, end) else end.timestamp()
             self._running[sandbox.id] = time_s, sandbox
         self._changed.set()
 
     async def _pause_or_extend(self, sandbox: pb.Sandbox) -> None:
         connection, _ = self._cluster.find(public_id(sandbox))
-        end = timeout_end_of(sandbox)
         try:
             async with self._slots:
-                if end and end > datetime.now(UTC):
+                # A client may have changed the timeout during the wait for a slot.
+                current = await get_sandbox(connection, sandbox.id)
+                if not (end := _pause_time_of(current)):
+                    return
+                if end > datetime.now(UTC):
                     # The watch reports this change, so the sandbox is scheduled again.
-                    deletion = end + _retention_of(sandbox)
-                    await _set_expiration(connection, sandbox, deletion)
+                    deletion = end + _retention_of(current)
+                    await _set_expiration(connection, current, deletion)
                 else:
-                    keeps_memory = read_record(sandbox.spec.labels).keeps_memory
-                    await pause(connection, sandbox, keeps_memory=keeps_memory)
+                    keeps_memory = read_record(current.spec.labels).keeps_memory
+                    await pause(connection, current, keeps_memory=keeps_memory)
         except PrismError as error:
             # Another gateway has paused the sandbox, or it was deleted.
             if error.reason in ("WRONG_STATE", "NOT_FOUND"):

@@ -30,6 +30,8 @@ _VALID_HOST: Final = re.compile(
 _PART_LENGTH: Final = 60
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _USER: Final = "e2b/user"
+#: A user name that is not a valid label, encoded like the metadata.
+_ENCODED_USER: Final = "user.e2b/"
 #: The name of the template, and its working directory, encoded like the metadata.
 _TEMPLATE: Final = "template.e2b/"
 _DIRECTORY: Final = "directory.e2b/"
@@ -100,8 +102,10 @@ class Record:
         labels = {**CREATED_BY_E2B, **metadata_labels(self.metadata)}
         labels |= _encode(_TEMPLATE, self.template.encode())
         labels |= _encode(_DIRECTORY, self.directory.encode())
-        if self.user:
+        if _NAME.fullmatch(self.user):
             labels[_USER] = self.user
+        else:
+            labels |= _encode(_ENCODED_USER, self.user.encode())
         if self.is_open:
             labels[_OPEN] = "true"
         if self.has_open_interpreter:
@@ -151,7 +155,7 @@ def read_record(labels: Mapping[str, str]) -> Record:
     return Record(
         metadata,
         _read_text(_TEMPLATE, labels),
-        labels.get(_USER, ""),
+        labels.get(_USER) or _read_text(_ENCODED_USER, labels),
         _read_text(_DIRECTORY, labels),
         is_open=_OPEN in labels,
         has_open_interpreter=_OPEN_INTERPRETER in labels,

@@ -115,7 +115,9 @@ async def create(
         # The node takes commands before it has reported the start. This waits for the report.
         await wait_for_start(connection, sandbox)
     except BaseException:
-        await complete(lambda: delete_sandbox(connection, sandbox.id))
+        # If the delete fails, the sandbox's timeout still applies.
+        with suppress(PrismError):
+            await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise
     return sandbox
 
@@ -256,6 +258,10 @@ async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> di
     if not isinstance(mounts, list) or not all(isinstance(each, dict) for each in mounts):
         raise InvalidArgumentError("volumeMounts: must be a list of objects", field="volumeMounts")
     paths = {get_text(each, "name"): get_text(each, "path") for each in mounts}
+    if len(paths) < len(mounts):
+        raise InvalidArgumentError(
+            "volumeMounts: mount each volume only once", field="volumeMounts"
+        )
     for name in paths:
         # Prism itself would create a missing volume.
         await find_volume(connection, name)

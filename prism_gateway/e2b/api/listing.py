@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from starlette.datastructures import QueryParams
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
@@ -45,7 +46,7 @@ class Query:
         template: Only sandboxes of this template; empty means all templates.
         started_after: Only sandboxes that were created at this time or later.
         is_ascending: Whether the oldest sandbox comes first.
-        limit: Size of a page.
+        limit: Size of a page; None means all sandboxes.
         after: Position of the last sandbox of the previous page.
     """
 
@@ -54,12 +55,14 @@ class Query:
     template: str
     started_after: datetime | None
     is_ascending: bool
-    limit: int
+    limit: int | None
     after: tuple[int, str] | None
 
 
-def parse_query(parameters: Mapping[str, str]) -> Query:
+def parse_query(parameters: QueryParams, *, is_v1: bool) -> Query:
     """Parse the query parameters of a list request.
+
+    By default, version 1 of the call returns all running sandboxes. Its clients know no pages.
 
     Raises:
         InvalidArgumentError: One of them is invalid.
@@ -71,11 +74,11 @@ def parse_query(parameters: Mapping[str, str]) -> Query:
         raise InvalidArgumentError(f"order: {shorten(order)} is not asc or desc", field="order")
     return Query(
         metadata={unquote(key): unquote(value) for key, value in pairs},
-        states=_parse_states(parameters.get("state", "")),
+        states=_parse_states(",".join(parameters.getlist("state")) or ("running" if is_v1 else "")),
         template=parameters.get("template", ""),
         started_after=_parse_time(parameters.get("startedAfter", "")),
         is_ascending=order == "asc",
-        limit=parse_limit(parameters),
+        limit=None if is_v1 and "limit" not in parameters else parse_limit(parameters),
         after=_parse_token(parameters.get("nextToken", "")),
     )
 

@@ -20,7 +20,14 @@ from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_contract.regions import HERE
-from prism_gateway.cluster import Cluster, get_after_move, get_sandbox, may_run_programs
+from prism_daemon_base import loop_turns
+from prism_gateway.cluster import (
+    Cluster,
+    get_after_move,
+    get_sandbox,
+    may_run_programs,
+    not_running,
+)
 from prism_gateway.e2b.api import listing, measures
 from prism_gateway.e2b.api.creation import create
 from prism_gateway.e2b.api.network import change_network, make_network
@@ -84,7 +91,7 @@ class SandboxApi:
                 *(_refuse(call, advice) for advice, calls in NOT_OFFERED.items() for call in calls),
                 route("POST /sandboxes", self._create),
                 route("POST /v2/sandboxes", self._create),
-                route("GET /sandboxes", self._list),
+                route("GET /sandboxes", partial(self._list, is_v1=True)),
                 route("GET /v2/sandboxes", self._list),
                 route(f"GET {sandbox_path}", self._get),
                 route(f"DELETE {sandbox_path}", self._delete),
@@ -104,6 +111,7 @@ class SandboxApi:
                 *VolumeContents(self._cluster, self._settings).routes(),
             ],
             default=_not_offered,
+            redirect_slashes=False,  # the new location would lack the prefix /e2b
         )
 
     def _connect(self, request: Request, region: str = "") -> Connection:
@@ -126,10 +134,10 @@ class SandboxApi:
         sandbox = await create(connect, fields, self._settings, request.headers)
         return JSONResponse(await describe_access(connection, sandbox, self._settings), 201)
 
-    async def _list(self, request: Request) -> Response:
-        query = listing.parse_query(request.query_params)
+    async def _list(self, request: Request, *, is_v1: bool = False) -> Response:
+        query = listing.parse_query(request.query_params, is_v1=is_v1)
         page, headers = await listing.find(self._connect(request), query, self._settings)
-        body = [describe(sandbox, self._settings) for sandbox in page]
+        body = await loop_turns.collect(describe(sandbox, self._settings) for sandbox in page)
         return JSONResponse(body, headers=headers)
 
     async def _get(self, request: Request) -> Response:
@@ -176,7 +184,9 @@ class SandboxApi:
         if has_programs and keeps_memory is not False:
             await handle.resume()
         elif sandbox.state in PAUSED_STATES:
-            await handle.stop()
+            # A needless stop could end the commands of a client that has connected meanwhile.
+            if sandbox.state == pb.SANDBOX_STATE_PAUSED:
+                await handle.stop()
             await handle.start()
         end = datetime.now(UTC) + timedelta(seconds=timeout_s)
         if not is_running or (timeout_end_of(sandbox) or end) < end:
@@ -192,6 +202,9 @@ class SandboxApi:
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
         sandbox = await get_sandbox(connection, request.path_params["id"])
+        if sandbox.state in PAUSED_STATES and not read_record(sandbox.spec.labels).pause_s:
+            # The timeout would replace the retention period, and delete the paused sandbox.
+            raise not_running(sandbox)
         await set_timeout_deadline(
             connection, sandbox, datetime.now(UTC) + timedelta(seconds=timeout_s)
         )

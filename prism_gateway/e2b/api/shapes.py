@@ -48,6 +48,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
     start = to_datetime(sandbox.create_time)
     end = timeout_end_of(sandbox) or start + _FOREVER
     is_paused = sandbox.state in PAUSED_STATES
+    expires = is_paused and sandbox.HasField("expire_time")
     record = read_record(sandbox.spec.labels)
     return {
         **_common(sandbox, settings),
@@ -58,7 +59,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
         "memoryMB": limits.memory_bytes // MIB,
         "diskSizeMB": limits.disk_bytes // MIB,
         "metadata": dict(record.metadata),
-        "allowInternetAccess": sandbox.spec.network.mode == pb.NETWORK_MODE_EGRESS,
+        "allowInternetAccess": bool(sandbox.spec.network.allow or sandbox.spec.network.allow_dns),
         "network": {
             **describe_network(sandbox.spec.network),
             "allowPublicTraffic": not record.is_private,
@@ -69,7 +70,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
             "onTimeout": "pause" if record.pause_s else "kill",
         },
         "pausedRetentionSeconds": record.retention_s,
-        "expiresAt": format_time(to_datetime(sandbox.expire_time)) if is_paused else None,
+        "expiresAt": format_time(to_datetime(sandbox.expire_time)) if expires else None,
         **({"pauseMode": _PAUSE_MODES[sandbox.state]} if is_paused else {}),
         "volumeMounts": [{"name": each.name, "path": each.path} for each in sandbox.spec.volumes],
     }

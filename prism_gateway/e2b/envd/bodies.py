@@ -56,7 +56,7 @@ async def _read_events(
     boundary: bytes, chunks: AsyncIterator[bytes]
 ) -> AsyncIterator[tuple[str, bytes]]:
     if not boundary or len(boundary) > 70:
-        raise InvalidArgumentError("Content-Type: the boundary is missing")
+        raise InvalidArgumentError("Content-Type: the boundary is missing or too long")
     events = _PartEvents()
     parser = MultipartParser(boundary, events.callbacks())  # type: ignore[arg-type]
     async for chunk in chunks:

@@ -6,8 +6,10 @@ import time
 from unittest.mock import AsyncMock
 
 import pytest
+from prism.access.v1 import access_pb2 as pb
 
 from prism_gateway.e2b.access import Access, SignedUrl
+from prism_gateway.e2b.keys import Keys
 from prism_gateway.responses import RefusedError
 
 ONE = "sb-1"
@@ -72,3 +74,15 @@ async def test_tokens_and_signatures_end_with_their_api_key() -> None:
         await later.check_token(ONE, access.token(ONE, KEY))
     with pytest.raises(RefusedError, match="not valid"):
         await later.check_url(ONE, url())
+
+
+async def test_a_rotated_api_key_gets_no_access_token_of_its_predecessor() -> None:
+    cluster = AsyncMock()
+    cluster.own.call.return_value = listed = pb.ListTokensResponse()
+    token = listed.tokens.add(id="tk-1", role=pb.ROLE_USER)
+    keys = Keys(cluster)
+    for rotation_ms in (1000, 2000):
+        token.create_time.FromMilliseconds(rotation_ms)
+        client = AsyncMock()
+        client.call.return_value = pb.Caller(tokens_required=True, token_id="tk-1")
+        assert await keys.find(client) == f"tk-1-{rotation_ms}"

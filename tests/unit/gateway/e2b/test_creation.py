@@ -1,10 +1,12 @@
 """What a request for a new sandbox asks of the cluster."""
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_gateway.e2b.api import creation
 from prism_gateway.e2b.settings import Settings
 
@@ -36,3 +38,37 @@ async def test_a_sandbox_reaches_only_what_its_client_allows(
     [network] = asked.value.args
     found = [each.cidr for each in network.allow] + [each.name for each in network.allow_dns]
     assert found == allowed
+
+
+async def create(fields: dict[str, Any]) -> None:
+    settings = Settings(Mock(), Mock(), "host", "localhost", has_internet=True)
+    await creation.create(lambda _: Mock(), fields, settings, {})
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"volumeMounts": [{"name": "a", "path": "/a"}, {"name": "a", "path": "/b"}]},
+        {"metadata": {"a": "\ud800"}},
+        {"envVars": {"\ud800": "a"}},
+        {"templateID": "\ud800"},
+        {"network": {"denyOut": False}},
+    ],
+)
+async def test_an_invalid_field_is_refused(
+    fields: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(creation, "find_volume", AsyncMock())
+    monkeypatch.setattr(creation, "start_sandbox", AsyncMock(side_effect=AskedError))
+    with pytest.raises(InvalidArgumentError):
+        await create(fields)
+
+
+async def test_a_failed_cleanup_does_not_hide_the_first_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(creation, "start_sandbox", AsyncMock(return_value=(None, pb.Sandbox())))
+    monkeypatch.setattr(creation, "add_user", AsyncMock(side_effect=PrismError("first")))
+    monkeypatch.setattr(creation, "delete_sandbox", AsyncMock(side_effect=PrismError("second")))
+    with pytest.raises(PrismError, match="first"):
+        await create({})

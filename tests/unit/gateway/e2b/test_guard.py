@@ -1,10 +1,12 @@
 """What the gateway remembers of sandboxes."""
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import NotFoundError
+from prism_contract.errors import NotFoundError, PrismError
 from prism_gateway.e2b.access import Access
 from prism_gateway.e2b.guard import SandboxGuard
 from prism_gateway.e2b.records import CREATED_BY_E2B
@@ -36,3 +38,18 @@ async def test_a_request_with_the_wrong_project_does_not_close_a_sandbox() -> No
     assert not (await guard.record(wrong, SANDBOX)).is_e2b
     assert (await guard.record(right, SANDBOX)).is_e2b
     assert not (await guard.record(wrong, SANDBOX)).is_e2b
+
+
+async def test_a_failed_refresh_keeps_the_record_for_commands(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = Mock(monotonic=lambda: 0)
+    monkeypatch.setattr("prism_gateway.e2b.guard.time", clock)
+    guard = SandboxGuard(Mock(), Mock())
+    project: Any = Project(SANDBOX)
+    await guard.record(project, SANDBOX)
+    clock.monotonic = lambda: 1
+    project.call = AsyncMock(side_effect=PrismError("no leader"))
+    with pytest.raises(PrismError):
+        await guard.record(project, SANDBOX)
+    assert (await guard.record(project, SANDBOX, has_token=True)).is_e2b

@@ -49,3 +49,9 @@ def test_labels_that_only_look_like_metadata_do_no_harm(text: str) -> None:
     labels = {f"encoded.e2b/{number}": f"x{part}x" for number, part in enumerate(parts)}
     for value in read_record(labels).metadata.values():
         value.encode()
+
+
+def test_a_user_whose_name_is_no_valid_label_is_encoded() -> None:
+    labels = Record(user="_apt").to_labels()
+    assert "_apt" not in labels.values()
+    assert read_record(labels).user == "_apt"

@@ -1,0 +1,119 @@
+"""E2B's REST API for sandboxes, and the pause at a timeout, with a fake cluster."""
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_contract.errors import NotFoundError
+from prism_gateway.e2b import lifecycle
+from prism_gateway.e2b.api import listing, service
+from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, end_label
+from prism_gateway.e2b.settings import Settings
+from prism_gateway.responses import RefusedError, run_until_first_ends
+
+ID = "sb-0123456789abcdef0123"
+PATH = f"/sandboxes/{ID}"
+
+
+async def ask(sandbox: pb.Sandbox, call: str, body: bytes = b"") -> Any:
+    """Return the answer of a gateway whose cluster has one sandbox."""
+    cluster = Mock()
+    cluster.connect().call = AsyncMock(return_value=sandbox)
+    settings = Settings(Mock(token=lambda *_: ""), AsyncMock(), "host", "localhost", True)
+    method, url = call.split()
+    path, _, query = url.partition("?")
+    scope = {
+        "type": "http",
+        "method": method,
+        "path": path,
+        "query_string": query.encode(),
+        "headers": [(b"x-api-key", b"key")],
+    }
+    receive = AsyncMock(return_value={"type": "http.request", "body": body})
+    send = AsyncMock()
+    await service.SandboxApi(cluster, settings, Mock()).router()(scope, receive, send)
+    return json.loads(send.call_args.args[0]["body"] or "null")
+
+
+async def test_a_timeout_does_not_shorten_the_retention_of_a_paused_sandbox() -> None:
+    paused = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_PAUSED)
+    with pytest.raises(NotFoundError, match="a running sandbox"):
+        await ask(paused, f"POST {PATH}/timeout", b'{"timeout": 1}')
+
+
+async def test_connect_does_not_stop_a_sandbox_that_another_client_may_have_started(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    handle = AsyncMock()
+    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    await ask(pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED), f"POST {PATH}/connect")
+    assert [call[0] for call in handle.method_calls] == ["start"]
+
+
+async def test_a_description_invents_no_internet_access_and_no_expiry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_PAUSED)
+    sandbox.spec.network.mode = pb.NETWORK_MODE_EGRESS
+    described = await ask(sandbox, f"GET {PATH}")
+    assert not described["allowInternetAccess"]
+    assert described["expiresAt"] is None
+
+
+@pytest.mark.parametrize(
+    ("url", "count"),
+    [("/sandboxes", 101), ("/v2/sandboxes?state=running&state=paused&limit=200", 102)],
+)
+async def test_a_list_has_all_sandboxes_of_the_requested_states(
+    url: str, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def list_everywhere(_: object, request: pb.ListSandboxesRequest) -> Any:
+        states = [pb.SANDBOX_STATE_READY] * 101 + [pb.SANDBOX_STATE_PAUSED]
+        return [pb.Sandbox(state=each) for each in states if each in request.states], []
+
+    monkeypatch.setattr(listing, "list_everywhere", list_everywhere)
+    assert len(await ask(pb.Sandbox(), f"GET {url}")) == count
+
+
+async def test_a_trailing_slash_causes_no_redirect_without_the_prefix() -> None:
+    with pytest.raises(RefusedError, match="not offered"):
+        await ask(pb.Sandbox(), "GET /sandboxes/")
+
+
+async def test_only_a_sandbox_whose_current_timeout_has_ended_is_paused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def running(number: int, labels: dict[str, str]) -> pb.Sandbox:
+        sandbox = pb.Sandbox(id=f"sb-{number:020}", state=pb.SANDBOX_STATE_READY)
+        sandbox.spec.labels.update(labels)
+        sandbox.expire_time.FromSeconds(1)
+        return sandbox
+
+    labels = Record(pause_s=1).to_labels()
+    watched = [running(0, PAUSED_AT_TIMEOUT), running(1, labels), running(2, labels)]
+    extended = running(1, labels | end_label(time.time() + 3600))
+    current = {each.id: each for each in (*watched, extended)}
+    paused = asyncio.Queue[str]()
+
+    async def watch(*_: object) -> AsyncIterator[Any]:
+        yield Mock(), watched
+
+    async def check() -> None:
+        assert await paused.get() == watched[2].id
+
+    pause = AsyncMock(side_effect=lambda _, sandbox, **__: paused.put_nowait(sandbox.id))
+    monkeypatch.setattr(lifecycle, "RegionWatch", watch)
+    monkeypatch.setattr(lifecycle, "set_region", Mock())
+    monkeypatch.setattr(lifecycle, "pause", pause)
+    connection = MagicMock(call=AsyncMock(side_effect=lambda _, request: current[request.sandbox]))
+    await run_until_first_ends(
+        check(), lifecycle.Pauser(Mock(find=lambda _: (connection, ""))).run()
+    )
