@@ -238,7 +238,7 @@ class GatewayApp:
 
     async def _metrics(self, scope: Scope, receive: Receive, send: Send) -> None:
         del receive
-        encode, content_type = choose_encoder(Headers(scope["headers"]).get("accept"))
+        encode, content_type = choose_encoder(Headers(scope["headers"]).joined("accept"))
         await send_response(send, 200, encode(self.metrics.registry), content_type.encode())
 
 
@@ -250,18 +250,18 @@ async def _serve(service: Service, scope: Scope, receive: Receive, send: Send) -
 def _begin_request(scope: Scope) -> str:
     """Return the request id, and add it to the request's log lines and calls to the cluster."""
     headers = Headers(scope["headers"])
-    request_id = caller.accept_request_id(headers.get(caller.REQUEST_ID))
+    request_id = caller.accept_request_id(headers.joined(caller.REQUEST_ID))
     client = scope["client"][0] if scope.get("client") else ""
     # The client addresses that proxies in front of the gateway have seen.
-    earlier = headers.get(caller.FORWARDED_FOR)
+    earlier = headers.joined(caller.FORWARDED_FOR)
     addresses = f"{earlier}, {client}" if earlier else client
     if not caller.VALID_ADDRESSES.fullmatch(addresses):
         addresses = client
     caller.request_id.set(request_id)
     metadata = [(caller.REQUEST_ID, request_id), (caller.FORWARDED_FOR, addresses)]
-    if known := caller.accept_known_recoveries(headers.get(KNOWN_RECOVERIES)):
+    if known := caller.accept_known_recoveries(headers.joined(KNOWN_RECOVERIES)):
         metadata.append((KNOWN_RECOVERIES, known))
-    caller.first_attempt_s.set(caller.accept_retry_age(headers.get(RETRY_AGE)))
+    caller.first_attempt_s.set(caller.accept_retry_age(headers.joined(RETRY_AGE)))
     metadata += caller.retry_metadata()
     channels.extra_metadata.set(tuple(metadata))
     return request_id
@@ -271,7 +271,7 @@ def _begin_span(scope: Scope, service: str) -> tracing.CallSpan | None:
     """Begin the span of a request, if traces are on. Pages and metrics have none."""
     if not tracing.is_enabled():
         return None
-    parent = Headers(scope["headers"]).get(trace_context.TRACEPARENT)
+    parent = Headers(scope["headers"]).joined(trace_context.TRACEPARENT)
     method = scope.get("method", "WEBSOCKET")
     return tracing.begin_call(
         f"{method} {service}", parent, may_begin=service not in _LOCAL_SERVICES

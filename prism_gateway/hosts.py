@@ -25,7 +25,7 @@ class SandboxPort:
 
 
 class Headers:
-    """The headers of a request. Headers that the gateway acts on must not be repeated.
+    """The headers of a request. Headers that decide routing or access must not be repeated.
 
     Args:
         raw: Names in lower case, with their values, as ASGI has them.
@@ -50,6 +50,10 @@ class Headers:
         if len(values) > 1:
             raise InvalidArgumentError(f"the header {name} was sent {len(values)} times")
         return values[0].decode("latin-1") if values else ""
+
+    def joined(self, name: str) -> str:
+        """Return all values of a header that may be repeated, with commas (RFC 9110, 5.3)."""
+        return b", ".join(self._values.get(name.encode(), ())).decode("latin-1")
 
 
 def host_name(headers: Headers) -> str:

@@ -15,6 +15,7 @@ from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import check_json
 from prism_gateway.responses import (
     LARGE_BYTES,
+    BodyMemory,
     Message,
     Receive,
     Scope,
@@ -93,15 +94,15 @@ class McpService:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request. Its token is in the header `Authorization: Bearer TOKEN`."""
-        check_method(scope, "GET", "POST", "DELETE")
+        # There are no sessions. GET would open a stream that needs no token and never has events.
+        check_method(scope, "POST")
         headers = Headers(scope["headers"])
         region = headers.get("prism-region")
         _region.set(region and validate_patterns(region, "Prism-Region"))
         value = headers.get("authorization")
         is_bearer = value.lower().startswith(_BEARER)
         _token.set(value[len(_BEARER) :].strip() if is_bearer else "")
-        if scope["method"] == "POST":
-            receive = await self._read(receive)
+        receive = await self._read(receive)
         self._first_request.set()
         sessions = await asyncio.shield(self._sessions)
         with ExitStack() as until_answered:
@@ -117,9 +118,11 @@ class McpService:
             PrismError: The body is too large, or a large one comes from an unauthenticated client.
         """
         body = await read_body(receive, MESSAGE_BYTES_MAX)
-        if len(body) > LARGE_BYTES:
-            await admit_large(self._connect())
-        await check_json(body, _VALUES_MAX)
+        with BodyMemory() as memory:
+            memory.resize(len(body))
+            if len(body) > LARGE_BYTES:
+                await admit_large(self._connect())
+            await check_json(body, _VALUES_MAX)
         parts = iter([{"type": "http.request", "body": body, "more_body": False}])
 
         async def receive_again() -> Message:

@@ -62,8 +62,8 @@ class ConsolePages:
             raise RefusedError(404, f"{scope['path']}: the console has no such file")
         check_method(scope, "GET", "HEAD")
         headers = Headers(scope["headers"])
-        is_cached = file.tag in headers.get("if-none-match")
-        accepts_gzip = "gzip" in headers.get("accept-encoding")
+        is_cached = file.tag in headers.joined("if-none-match")
+        accepts_gzip = "gzip" in headers.joined("accept-encoding")
         body = b"" if is_cached else file.packed if accepts_gzip else file.plain
         fields = {
             "content-type": file.content_type,

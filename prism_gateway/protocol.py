@@ -72,6 +72,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._head_timer: asyncio.TimerHandle | None = None
         #: Size of the headers that have arrived, while some are missing.
         self._head_bytes = 0
+        #: Bytes received after the headers or the last part of a body. The parser buffers trailers.
+        self._bytes_since_content = 0
         #: Whether a request has begun whose headers are not complete.
         self._is_in_head = False
         #: Time of the loop at which the last response has ended.
@@ -119,7 +121,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Read requests. Expect the rest of the headers, if only a part has arrived."""
-        self._unset_keepalive_if_required()
+        self._bytes_since_content += len(data)
         while data:
             data = self._parse(data)
 
@@ -137,6 +139,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         else:
             if self._is_in_head:
                 self._keep_head(len(data))
+            elif self._bytes_since_content > HEAD_BYTES_MAX:
+                self.send_400_response("Invalid HTTP request received.")
         return b""
 
     def _keep_head(self, size: int) -> None:
@@ -174,6 +178,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """Expect headers."""
+        self._unset_keepalive_if_required()
         super().on_message_begin()
         if len(self.pipeline) >= _WAITING_MAX:
             raise ValueError("too many requests wait for an answer")
@@ -190,6 +195,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         """Pass the request to the application."""
         self._is_in_head = False
+        self._bytes_since_content = 0
         self._stop_timer()
         self._stored.set(0)
         size = len(self.url) + sum(len(name) + len(value) for name, value in self.headers)
@@ -197,6 +203,11 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             raise ValueError("the headers are too large")
         if not self.parser.should_upgrade() or self._should_upgrade():
             super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        """Pass a part of the body to the application."""
+        self._bytes_since_content = 0
+        super().on_body(body)
 
     def on_message_complete(self) -> None:
         """Tell the application that the body is complete."""
@@ -262,7 +273,7 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
             self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the timeout."""
+        """Stop counting the buffered message."""
         self._stored.set(0)
         super().connection_lost(exc)
 

@@ -161,7 +161,7 @@ async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = Fa
     """
     body = bytearray()
     timeout = asyncio.timeout(_BODY_TIMEOUT_S)
-    stored = RequestBufferCounter(lambda: timeout.reschedule(0))
+    stored = RequestBufferCounter(lambda: None if timeout.expired() else timeout.reschedule(0))
     if not is_authenticated:
         awaited_bodies.add(receive)
     try:

@@ -18,7 +18,7 @@ _OF_GATEWAY = {
     "/session/login": {"GET"},
     "/session/callback": {"GET"},
     "/session": {"GET", "POST", "DELETE"},
-    "/mcp": {"GET", "POST", "DELETE"},
+    "/mcp": {"POST"},
     "/run_code": {"POST"},
     "/run_code/url": {"POST"},
     "/files?path=kept&signature=x": {"GET", "POST"},

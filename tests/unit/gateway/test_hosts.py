@@ -1,8 +1,11 @@
 """The gateway finds out which sandbox a request is for, and refuses what is not clear."""
 
+from unittest.mock import AsyncMock, MagicMock, Mock
+
 import pytest
 
 from prism_contract.errors import InvalidArgumentError
+from prism_gateway import app
 from prism_gateway.hosts import Headers, SandboxPort, find_sandbox_port
 
 ID = "sb-0123456789abcdef0123"
@@ -39,3 +42,16 @@ def test_a_header_that_comes_twice_is_refused() -> None:
     headers = Headers([(b"e2b-sandbox-id", ID.encode()), (b"e2b-sandbox-id", b"sb-other")])
     with pytest.raises(InvalidArgumentError, match="2 times"):
         find_sandbox_port(headers, "prism.example.org")
+
+
+async def test_proxies_may_repeat_their_headers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for slow in ("ConsolePages", "RestApi", "SandboxApi"):
+        monkeypatch.setattr(app, slow, lambda *_: Mock(serves=lambda _: False))
+    monkeypatch.setattr(app, "GatewayMetrics", MagicMock)
+    gateway = app.GatewayApp(Mock(), "localhost", MagicMock(), 1, 2, Mock())
+    headers = [(b"x-forwarded-for", b"10.0.0.1"), (b"x-request-id", b"a")] * 2
+    send = AsyncMock()
+    await gateway(
+        {"type": "http", "method": "GET", "path": "/healthz", "headers": headers}, AsyncMock(), send
+    )
+    assert send.call_args_list[0].args[0]["status"] == 200

@@ -20,6 +20,7 @@ from prism_gateway.e2b.envd import bodies, connect, watchers
 from prism_gateway.e2b.fields import parse_object, read_fields
 from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import check_json, parse_json
+from prism_gateway.mcp import McpService
 from prism_gateway.ports.headers import to_client
 from prism_gateway.responses import BodyMemory, RefusedError, read_body
 from prism_gateway.rest.access import read_query
@@ -203,3 +204,33 @@ async def test_a_login_with_a_damaged_cookie_is_refused() -> None:
     headers = Headers([(b"cookie", b"prism-login=a")])
     with pytest.raises(RefusedError, match="not begun"):
         await Logins(Mock())._finish(headers, {"state": "a"}, AsyncMock())  # noqa: SLF001
+
+
+async def test_an_mcp_body_counts_while_its_token_is_checked() -> None:
+    async def check_token(*_: object) -> None:
+        with BodyMemory() as other, pytest.raises(RefusedError):
+            other.resize(128 * MIB)
+        raise UnauthenticatedError("wrong token")
+
+    cluster = Mock()
+    cluster.connect().call = check_token
+    receive = AsyncMock(return_value={"type": "http.request", "body": bytes(MIB)})
+    with pytest.raises(UnauthenticatedError):
+        await McpService(cluster, "localhost")({"method": "POST", "headers": []}, receive, Mock())
+
+
+async def test_a_body_can_be_evicted_while_its_timeout_expires(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def receive() -> Any:
+        evict = counter.call_args.args[0]
+        evict()  # makes the timeout expire
+        try:
+            await asyncio.Event().wait()
+        finally:
+            evict()
+
+    counter = Mock()
+    monkeypatch.setattr("prism_gateway.responses.RequestBufferCounter", counter)
+    with pytest.raises(RefusedError):
+        await read_body(receive, MIB)

@@ -247,3 +247,28 @@ async def test_busy_connections_leave_room_for_the_newest_idle_ones(
     for reader, writer in newest:
         writer.write(REQUEST)
         assert (await reader.read()).startswith(b"HTTP/1.1 200")
+
+
+async def test_a_trailer_has_a_limit(server: Server) -> None:
+    async def ignore(scope: Any, receive: Any, send: Any) -> None:
+        pass
+
+    config = uvicorn.Config(ignore, log_config=None)
+    connection = protocol.LimitedProtocol(config, server.state, {})
+    transport = Mock(get_extra_info=lambda _: None)
+    connection.connection_made(transport)
+    connection.data_received(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: ")
+    connection.data_received(b"x" * (protocol.HEAD_BYTES_MAX + 1))
+    transport.close.assert_called()
+    connection.connection_lost(None)
+
+
+async def test_data_between_requests_does_not_keep_a_connection_open(server: Server) -> None:
+    async def answer(scope: Any, receive: Any, send: Any) -> None:
+        await repeat(scope, receive, send)
+        [connection] = server.state.connections
+        connection.data_received(b"\r\n")
+
+    server.application = answer
+    async with asyncio.timeout(protocol.HEAD_TIMEOUT_S / 2):
+        assert (await server.exchange(REQUEST)).startswith(b"HTTP/1.1 200")
