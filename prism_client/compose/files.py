@@ -192,7 +192,7 @@ class Loader:
         given = to_list(settings.get("env_file") or [], "include.env_file")
         defaults = [scope.locate(each).inside("include.env_file") for each in given]
         if not given and (directory / ".env").is_file():
-            defaults = [directory / ".env"]
+            defaults = [inner.locate(".env").inside("include")]
         inner = replace(inner, variables=add_variables(scope.variables, defaults))
         try:
             included = self.load([read_limited(each.path) for each in files], inner)

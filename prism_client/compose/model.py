@@ -24,6 +24,8 @@ class Build:
 class HealthCheck:
     """A command that succeeds when a service is healthy.
 
+    A number that is 0 selects the image's setting, or else Docker's default.
+
     Attributes:
         command: A program with its arguments, or a string for the shell. None selects the image's
             check, and an empty list disables the check.
@@ -34,9 +36,9 @@ class HealthCheck:
     """
 
     command: list[str] | str | None = None
-    interval_s: float = 30.0
-    timeout_s: float = 30.0
-    retries: int = 3
+    interval_s: float = 0.0
+    timeout_s: float = 0.0
+    retries: int = 0
     start_period_s: float = 0.0
 
 
@@ -107,11 +109,13 @@ class Project:
         name: Name of the project.
         services: The services, each after those that it depends on.
         warnings: Messages about behaviour that differs from Docker.
+        shared_volumes: The volumes that are `external` or have a fixed `name`.
     """
 
     name: str
     services: tuple[Service, ...]
     warnings: tuple[str, ...] = ()
+    shared_volumes: frozenset[str] = frozenset()
 
 
 class ComposeError(InvalidArgumentError):

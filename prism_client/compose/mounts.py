@@ -8,6 +8,7 @@ from typing import Any
 from prism_client.compose.files import LocalPath
 from prism_client.compose.model import ComposeError, CopiedFile
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_text
+from prism_client.file_mounts import find_volume_conflict
 
 
 @dataclass
@@ -61,7 +62,7 @@ class Mounts:
             elif kind == "image":
                 self._add_image(to_text(source), target, entry.get("image") or {}, where)
             elif kind == "tmpfs":
-                self.warnings.append(f"{where}: {target} is on the disk of the sandbox")
+                self.warnings.append(f"{where}: {target} is an ordinary directory, and not a tmpfs")
             elif kind != "volume":
                 raise ComposeError(f"{where}.type: {kind} is not supported")
             elif source:
@@ -148,6 +149,14 @@ class Mounts:
             else:
                 raise ComposeError(f"{place}: needs a `file`, or an `environment` that is set")
             self._add_file(CopiedFile(source, target, is_public=True), True, place)
+
+    def check_files(self, where: str) -> None:
+        """Check that no file is copied into a named volume. Call it after all mounts are added."""
+        files = [each.target for each in self.files if each.target not in self.directories]
+        mounts = {each.partition(":")[0]: "" for each in self.mounts if each.startswith("/")}
+        mounts |= {each.partition(":")[0]: name for name, each in self.volumes.items()}
+        if conflict := find_volume_conflict(files, mounts):
+            raise ComposeError(f"{where}: {conflict}")
 
 
 def _with_modes(target: str, modes: list[str]) -> str:

@@ -101,7 +101,8 @@ def parse_project(
     warnings = list[str]()
     known = Expander(variables, warnings)
     if (directory / ".env").is_file():
-        known = add_variables(known, [directory / ".env"])
+        file = Scope(directory, directory, known).locate(".env").inside("variables")
+        known = add_variables(known, [file])
     name = name or known.values.get(_PROJECT_VARIABLE) or _read_name(texts, known) or directory.name
     docker_name = re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
     known = Expander({**known.values, _PROJECT_VARIABLE: docker_name}, warnings)
@@ -128,7 +129,13 @@ def parse_project(
     networks = _read_networks(contents.get("networks"), docker_name, warnings)
     reader = ServiceReader(contents, volumes, networks, warnings)
     services = _in_order([reader.read(key, chosen) for key in chosen])
-    return Project(project, services, tuple(dict.fromkeys(warnings)))
+    shared = frozenset(
+        volumes[key]
+        for key, settings in (contents.get("volumes") or {}).items()
+        # A `name` with the project's prefix can come from ${COMPOSE_PROJECT_NAME}.
+        if to_flag((settings or {}).get("external")) or not volumes[key].startswith(f"{project}-")
+    )
+    return Project(project, services, tuple(dict.fromkeys(warnings)), shared)
 
 
 def _read_name(texts: Sequence[str], variables: Expander) -> str:

@@ -56,7 +56,7 @@ _IGNORED: Final = {
     "ulimits": "sandboxes have limits of their own",
     "sysctls": "a sandbox cannot change settings of the kernel",
     "shm_size": "shared memory can use all memory of the sandbox",
-    "tmpfs": "the directory is on the disk of the sandbox",
+    "tmpfs": "the path is an ordinary directory",
     "read_only": "the sandbox can write to its own copy of the image",
     "dns": "names are resolved as `x-prism` allows",
     "extra_hosts": "names are resolved as `x-prism` allows",
@@ -130,6 +130,7 @@ class ServiceReader:
         mounts.add_volumes(values["volumes"], self._volumes, f"{where}volumes")
         for kind in ("secrets", "configs"):
             mounts.add_uses(values[kind], kind, self._contents.get(kind), where + kind)
+        mounts.check_files(f"{where}volumes")
         options = self._read_options(values, where)
         if mounts.volumes:
             options["volumes"] = mounts.volumes
@@ -312,15 +313,15 @@ class ServiceReader:
         ]:
             device = expect_mapping(each, where)
             check_keys(device, {"driver", "count", "device_ids", "capabilities"}, f"{where}.")
-            if device.get("driver", "nvidia") != "nvidia" or "gpu" not in (
-                device.get("capabilities") or ()
-            ):
+            capabilities = to_list(device.get("capabilities") or [], f"{where}.capabilities")
+            if device.get("driver", "nvidia") != "nvidia" or "gpu" not in capabilities:
                 hint = "name other devices in `x-prism: {devices: {KIND: 1}}`"
                 raise ComposeError(f"{where}: only GPUs of NVIDIA are supported: {hint}")
-            count = device.get("count") or len(device.get("device_ids") or []) or "all"
-            if count in ("all", -1):
+            ids = to_list(device.get("device_ids") or [], f"{where}.device_ids")
+            count = to_text(device.get("count")) or len(ids) or "all"
+            if count in ("all", "-1"):
                 self.warnings.append(f"{where}: the sandbox gets one GPU: write a `count` for more")
-            total += 1 if count in ("all", -1) else to_count(count, f"{where}.count")
+            total += 1 if count in ("all", "-1") else to_count(count, f"{where}.count")
         return total
 
     def _ignore(self, values: Mapping[str, Any], ignored: Mapping[str, str], where: str) -> None:
@@ -418,15 +419,14 @@ def _read_healthcheck(given: Any, where: str) -> HealthCheck | None:
         if kind not in ("CMD", "CMD-SHELL") or not arguments:
             raise ComposeError(f"{where}.test: must begin with CMD or CMD-SHELL, and a command")
         command = arguments if kind == "CMD" else " ".join(arguments)
-    defaults = HealthCheck()
 
-    def seconds(key: str, default: float) -> float:
-        return to_seconds(values.get(key) or "0", f"{where}.{key}") or default
+    def seconds(key: str) -> float:
+        return to_seconds(values.get(key) or "0", f"{where}.{key}")
 
     return HealthCheck(
         command,
-        seconds("interval", defaults.interval_s),
-        seconds("timeout", defaults.timeout_s),
-        to_count(values.get("retries") or 0, f"{where}.retries") or defaults.retries,
-        seconds("start_period", defaults.start_period_s),
+        seconds("interval"),
+        seconds("timeout"),
+        to_count(values.get("retries") or 0, f"{where}.retries"),
+        seconds("start_period"),
     )

@@ -1,11 +1,18 @@
 """What a compose file may say, and what is refused."""
 
-from contextlib import suppress
+import os
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from prism_cli.docker.http import DockerError
+from prism_cli.docker.settings import ContainerSettings
+from prism_cli.docker.values import Fields
+from prism_client.aio.composing.files import copy_files
+from prism_client.aio.composing.health import merge_check, wait_until_healthy
 from prism_client.compose.model import ComposeError, HealthCheck, Project, Service
 from prism_client.compose.reader import read_project
 from prism_client.compose.values import to_count
@@ -76,7 +83,7 @@ def test_keys_become_the_properties_of_a_sandbox(directory: Path) -> None:
     database, web = project.services
     assert database.name == "my_db"
     assert database.hostnames == ("my_db",)
-    assert database.healthcheck == HealthCheck(["pg_isready"], 90.0, 30.0, 5, 0.5)
+    assert database.healthcheck == HealthCheck(["pg_isready"], 90.0, 0.0, 5, 0.5)
     assert web.image == "python:3.12-slim"
     assert web.entrypoint == ["/run", "a b"]
     assert web.command == ["serve", "80"]
@@ -145,6 +152,7 @@ def test_variables(directory: Path, text: str, expanded: str) -> None:
         ("depends_on: [web]", "services.web.depends_on: web wait for each other"),
         ("deploy: {replicas: 3}", "services.web.deploy.replicas: only 1"),
         ("healthcheck: {test: [a]}", "services.web.healthcheck.test: must begin with CMD"),
+        ("gpus: [{capabilities: 1}]", "capabilities: must be a text or a list"),
         ("ports: [high]", "services.web.ports: 'high' is not a port"),
         ("environment: {A: [1]}", "services.web.environment.A: must be a text"),
     ],
@@ -462,3 +470,59 @@ def test_a_number_has_at_most_one_sign() -> None:
     assert [to_count(it, "a") for it in ("+1", "-1")] == [1, -1]
     with pytest.raises(ComposeError):
         to_count("+-1", "a")
+
+
+@pytest.mark.parametrize(
+    ("target", "is_refused"), [("/data/a/b", True), ("/database/b", False), ("/data/own/b", False)]
+)
+def test_neither_compose_nor_docker_copies_a_file_into_a_volume(
+    directory: Path, target: str, is_refused: bool
+) -> None:
+    binds = ["data:/data", f"{directory}/conf:/data/own", f"{directory}/web.env:{target}"]
+    with pytest.raises(ComposeError, match="would overwrite") if is_refused else nullcontext():
+        read(directory, f"volumes: {{data: }}\nservices: {{a: {{image: a, volumes: {binds}}}}}")
+    with pytest.raises(DockerError, match="would overwrite") if is_refused else nullcontext():
+        ContainerSettings(Fields({"Cmd": ["sh"], "HostConfig": {"Binds": binds}}), {})
+
+
+def test_the_default_env_file_must_be_in_the_project(directory: Path) -> None:
+    (directory / ".env").symlink_to("../secret")
+    with pytest.raises(ComposeError, match="is outside"):
+        read_one(directory, "user: $KEY")
+
+
+def test_a_count_of_zero_reserves_no_gpu(directory: Path) -> None:
+    assert "devices" not in read_one(directory, "gpus: [{count: 0}]").options
+
+
+@pytest.mark.parametrize(
+    ("given", "merged"),
+    [
+        ("retries: 9", HealthCheck(["a"], 2, 30, 9, 600)),
+        ("test: b", HealthCheck("b", 2, 30, 3, 600)),
+        ("disable: true", None),
+    ],
+)
+def test_a_health_check_inherits_from_the_image(
+    directory: Path, given: str, merged: HealthCheck | None
+) -> None:
+    image = {"Healthcheck": {"Test": ["CMD", "a"], "Interval": 2e9, "StartPeriod": 600e9}}
+    service = read_one(directory, f"healthcheck: {{{given}}}")
+    assert merge_check(image, service.healthcheck) == merged
+
+
+async def test_a_health_check_gets_all_retries_in_the_working_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("asyncio.sleep", AsyncMock())
+    sandbox = Mock(exec=AsyncMock(side_effect=[Mock(exit_code=1), Mock(exit_code=0)]))
+    check = HealthCheck("a", interval_s=1e-9, retries=2)
+    await wait_until_healthy(sandbox, Service("web", working_dir="/app"), check, "")
+    assert sandbox.exec.call_args.kwargs["cwd"] == "/app"
+
+
+async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:
+    os.mkfifo(directory / "pipe")
+    sandbox = AsyncMock()
+    await copy_files(sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
+    sandbox.files.upload.assert_awaited_once()

@@ -52,7 +52,13 @@ async def _copy_directory(
         return
 
     def ignore(directory: str, names: list[str]) -> list[str]:
-        return [name for name in names if Path(directory, name) in hidden]
+        paths = (Path(directory, name) for name in names)
+        # `copytree` fails at sockets and pipes.
+        return [
+            path.name
+            for path in paths
+            if path in hidden or not (path.is_symlink() or path.is_dir() or path.is_file())
+        ]
 
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary, "copy")

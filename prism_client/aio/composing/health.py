@@ -1,6 +1,7 @@
 """Waits until a service is healthy, or its command has ended."""
 
 import asyncio
+import itertools
 import json
 import re
 from collections.abc import Sequence
@@ -41,23 +42,25 @@ async def read_image(connection: Connection, image: str) -> dict[str, Any]:
     return dict(json.loads(found.config_json or "{}").get("config") or {})
 
 
-def image_check(settings: dict[str, Any], changes: HealthCheck | None) -> HealthCheck | None:
-    """Return the image's health check with the compose file's timings; None if there is none."""
-    described = settings.get("Healthcheck") or {}
-    kind, *arguments = described.get("Test") or ["NONE"]
-    if kind not in ("CMD", "CMD-SHELL") or not arguments:
+def merge_check(settings: dict[str, Any], given: HealthCheck | None) -> HealthCheck | None:
+    """Return the health check of a service; None if it has none.
+
+    As in Docker, each value that the compose file omits comes from the settings of the image.
+    """
+    given = given or HealthCheck()
+    image = settings.get("Healthcheck") or {}
+    kind, *arguments = image.get("Test") or ["NONE"]
+    command = given.command
+    if command is None and kind in ("CMD", "CMD-SHELL"):
+        command = arguments if kind == "CMD" else " ".join(arguments)
+    if not command:
         return None
-    command = arguments if kind == "CMD" else " ".join(arguments)
-    if changes is not None:
-        return HealthCheck(
-            command, changes.interval_s, changes.timeout_s, changes.retries, changes.start_period_s
-        )
     return HealthCheck(
         command,
-        (described.get("Interval") or 30e9) / 1e9,
-        (described.get("Timeout") or 30e9) / 1e9,
-        described.get("Retries") or 3,
-        (described.get("StartPeriod") or 0) / 1e9,
+        given.interval_s or (image.get("Interval") or 30e9) / 1e9,
+        given.timeout_s or (image.get("Timeout") or 30e9) / 1e9,
+        given.retries or image.get("Retries") or 3,
+        given.start_period_s or (image.get("StartPeriod") or 0) / 1e9,
     )
 
 
@@ -79,10 +82,11 @@ async def wait_until_healthy(
     start_s = loop.time()
     delay_s = _FIRST_CHECK_DELAY_S
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
-    while True:
+    for attempt in itertools.count(1):
         try:
             result = await sandbox.exec(
                 check.command or "true",
+                cwd=service.working_dir,
                 user=service.user,
                 timeout=max(1, check.timeout_s),
                 helper=True,
@@ -92,7 +96,8 @@ async def wait_until_healthy(
         if result.exit_code == 0:
             return
         await check_command(sandbox, service, exec_id)
-        if loop.time() - start_s >= limit_s:
+        # A single slow check can use up all the time.
+        if attempt >= check.retries and loop.time() - start_s >= limit_s:
             raise ClientError(
                 f"services.{service.name}: is not healthy after {limit_s:g} s; its check: "
                 f"{describe_failure(result)}",

@@ -14,7 +14,7 @@ from prism_client.aio.building.build import build_image
 from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import (
     check_command,
-    image_check,
+    merge_check,
     only_keeps_alive,
     read_image,
     wait_until_completed,
@@ -53,7 +53,7 @@ async def start_project(
     project: Project,
     options: SandboxOptions,
     on_output: Callable[[str], None] = lambda _: None,
-    on_create: Callable[[AsyncSandbox], None] = lambda _: None,
+    on_create: Callable[[str], None] = lambda _: None,
     before_command: Callable[[str, AsyncSandbox], Awaitable[None]] | None = None,
     waits_for_quiet: bool = False,
 ) -> dict[str, AsyncSandbox]:
@@ -64,7 +64,7 @@ async def start_project(
         project: The services.
         options: Options of all sandboxes: `labels`, `ttl`, `idle_timeout`, `start_timeout`.
         on_output: Called with the output of builds.
-        on_create: Called with each sandbox when it accepts commands.
+        on_create: Called with the id of each new sandbox, which may still wait for a node.
         before_command: Called with the name and the sandbox of each service, after its files are
             copied and before its command starts.
         waits_for_quiet: Also wait for services without a health check; see `wait_until_quiet`.
@@ -139,7 +139,7 @@ class _Start:
         project: Project,
         options: SandboxOptions,
         on_output: Callable[[str], None],
-        on_create: Callable[[AsyncSandbox], None],
+        on_create: Callable[[str], None],
     ) -> None:
         self._connection = connection
         self._project = project
@@ -248,9 +248,8 @@ class _Start:
                 self._segments[name] for name in service.networks
             )
         timeout_s = start_timeout_s(options)
-        created = await start_sandbox(self._connection, request, timeout_s)
+        created = await start_sandbox(self._connection, request, timeout_s, self._on_create)
         sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
-        self._on_create(sandbox)
         await copy_files(sandbox, service)
         if service.working_dir and not await sandbox.files.exists(service.working_dir):
             await sandbox.files.make_directory(service.working_dir)
@@ -273,10 +272,7 @@ class _Start:
         argv = _command_of(service, settings)
         self._exec_ids[service.name] = await self._start_command(service, sandbox, argv)
         self._started[service.name].set()
-        check = service.healthcheck
-        if check is None or check.command is None:
-            check = image_check(settings, check)
-        if check is not None and check.command:
+        if check := merge_check(settings, service.healthcheck):
             exec_id = self._exec_ids[service.name]
             await wait_until_healthy(sandbox, service, check, exec_id)
             self._healthy[service.name].set()
