@@ -5,14 +5,22 @@ import io
 import os
 import subprocess
 import tarfile
+from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from prism_client import ClientError
+from prism_client.aio.building.cache import next_key
+from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context, Source
+from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.modes import change_mode
-from prism_client.aio.building.plan import make_plan, needs_platform
+from prism_client.aio.building.mounts import mount_all
+from prism_client.aio.building.packing import Owner
+from prism_client.aio.building.patterns import Patterns
+from prism_client.aio.building.plan import make_plan, matches_platform, needs_platform
 from prism_client.aio.building.tarballs import is_tarball, unpack
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
@@ -177,3 +185,72 @@ def test_modes_change_as_with_chmod(tmp_path: Path, text: str) -> None:
             wanted = path.stat().st_mode & 0o7777
             path.chmod(0o700)
             assert change_mode(text, mode, is_directory=path.is_dir()) == wanted
+
+
+@pytest.mark.parametrize("line", ["COPY --parents */c.py /", "WORKDIR $NAME"])
+def test_a_cache_key_covers_the_directories_that_a_step_creates(root: Path, line: str) -> None:
+    (step,) = parse(line)
+    context = Context(root, root / "Dockerfile")
+    before = next_key("", step, {}, {}, context, str)
+    (root / "src").rename(root / "lib")
+    variables = {"NAME": "lib"} if "$" in line else {}
+    assert next_key("", step, {}, variables, context, str) != before
+
+
+def test_a_download_with_an_empty_checksum_is_not_cached(root: Path) -> None:
+    (step,) = parse("ADD --checksum=$NONE https://example.org/a /")
+    with pytest.raises(ClientError, match="may have changed"):
+        next_key("", step, {}, {}, Context(root, root / "Dockerfile"), str)
+
+
+def test_a_platform_has_several_spellings() -> None:
+    for wanted in ("linux/x86_64", "amd64", "Linux/AMD64/v2"):
+        assert matches_platform(wanted, "linux/amd64")
+    for wanted in ("linux/aarch64", "windows/amd64"):
+        assert not matches_platform(wanted, "linux/amd64")
+
+
+async def test_an_excluded_source_is_not_sent() -> None:
+    sandbox = Mock()
+    files = StageFiles(Mock(), sandbox, Mock(), Mock())
+    await files.send_source(Source("a.key", b""), "/app/", Owner(), Patterns(["*.key"]))
+    assert not sandbox.mock_calls
+
+
+async def test_a_secret_is_never_written_into_a_cache_volume() -> None:
+    mounts = ("secret,target=/a/key", "cache,target=/a", "cache,target=/ab")
+    (step,) = parse(f"RUN --mount=type={' --mount=type='.join(mounts)} true")
+    files = AsyncMock()
+    caches = Mock(mount=AsyncMock(return_value={"/ab": False}))
+    await mount_all(step, files, {}, {}, {"key": b""}, caches, AsyncExitStack())
+    assert list(caches.mount.call_args.args[1]) == ["/ab"]
+    assert files.method_calls[-1][0] == "send_source", "the cache hides the secret"
+
+
+async def test_a_failed_mount_reports_its_own_error() -> None:
+    (step,) = parse("RUN --mount=source=missing,target=/a true")
+    files = AsyncMock()
+    files.copy_to.side_effect = ClientError("no source")
+    files.sandbox.files.remove.side_effect = ClientError("no target")
+    with pytest.raises(ClientError, match="no source"):
+        async with AsyncExitStack() as stack:
+            await mount_all(step, files, {}, {}, {}, AsyncMock(), stack)
+
+
+async def test_cache_volumes_are_limited_and_locked_in_one_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(f"{CacheVolumes.__module__}.list_volumes", AsyncMock(return_value=[]))
+    monkeypatch.setattr(f"{CacheVolumes.__module__}.AsyncVolumes", lambda _: AsyncMock())
+    files = AsyncMock()
+    files.sandbox.id = "stage"
+    files.sandbox.exec.return_value.exit_code = 0
+    files.sandbox.start_exec.return_value.__aiter__.return_value = ["locked"]
+    replace = AsyncMock()
+    connection = Mock(call=AsyncMock(return_value=Mock(node_id="one")))
+    wanted = {f"/{number}": {"sharing": "locked"} for number in range(9)}
+    await CacheVolumes(connection, replace, print).mount(files, wanted, AsyncExitStack())
+    volumes = replace.call_args.args[0]["volumes"]
+    assert len(volumes) == 8
+    locked = [f"{call.args[0][1]}:nocopy" for call in files.sandbox.start_exec.call_args_list]
+    assert locked == [volumes[name] for name in sorted(volumes)]

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,11 +21,12 @@ DIGEST = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
 class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         answers = {"/file": (200, b"content"), "/moved": (302, b""), "/out": (302, b"")}
-        status, body = answers.get(self.path, (404, b""))
+        status, body = answers.get(self.path.removesuffix("?undated"), (404, b""))
         self.send_response(status)
         if status == 302:
             self.send_header("Location", "/file" if self.path == "/moved" else "http://10.0.0.1/")
-        self.send_header("Last-Modified", "Thu, 01 Jan 1970 00:01:40 GMT")
+        date = "0" if "?undated" in self.path else "Thu, 01 Jan 1970 00:01:40 GMT"
+        self.send_header("Last-Modified", date)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -52,6 +54,7 @@ def test_files_are_downloaded(url: str, tmp_path: Path, monkeypatch: pytest.Monk
     assert target.read_bytes() == b"content"
     assert target.stat().st_mtime == 100
     assert target.stat().st_mode & 0o777 == 0o600
+    download(f"{url}/file?undated", target, network, DIGEST)
     for path, checksum, why in (
         ("none", "", "404"),
         ("out", "", "may not connect to '10.0.0.1'"),
@@ -91,3 +94,26 @@ def test_repositories_are_not_fetched_through_a_proxy(
             clone(address, tmp_path / "git", parse_network([], ["localhost"]), keep_git=False)
         with pytest.raises(BlockingIOError):
             proxy.accept()
+
+
+def test_a_build_without_a_network_looks_up_no_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=AssertionError))
+    with pytest.raises(ClientError, match="may not connect"):
+        download("http://secret.example.org/", tmp_path / "file", parse_network([], []))
+
+
+def test_a_clone_checks_its_commit_and_ignores_the_repository_of_the_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    git = Mock(return_value=Mock(returncode=0, stdout="abc123\n"))
+    monkeypatch.setattr("subprocess.run", git)
+    monkeypatch.setenv("GIT_DIR", "/home/user/work/.git")
+    network = parse_network(["9.9.9.9"], [])
+    (tmp_path / "link").symlink_to(".")
+    assert clone("https://9.9.9.9/a.git#:link", tmp_path, network, "abc", keep_git=True) == tmp_path
+    assert "GIT_DIR" not in git.call_args.kwargs["env"]
+    assert not Path(git.call_args.kwargs["env"]["HOME"]).is_dir()
+    with pytest.raises(ClientError, match="it has the commit abc123"):
+        clone("https://9.9.9.9/a.git", tmp_path, network, "def", keep_git=True)

@@ -116,6 +116,7 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
         "COPY none /": "line 2: COPY: 'none' is not in the build's directory",
         "RUN --mount=type=secret,id=no,required true": "the secret no is missing",
         "COPY --chmod=999 . /": "line 2: COPY: --chmod: '999' is not a mode",
+        "FROM busybox:1 AS a\nONBUILD COPY --from=0 x /\nFROM a": "cannot use the stage 0",
         "ADD http://127.0.0.1/x /": "the build may not connect to '127.0.0.1'",
     }
     for instruction, message in failing.items():

@@ -58,7 +58,7 @@ def next_key(
         [each.content for each in step.heredocs],
         run_settings,
     ]
-    if step.name in ("ADD", "COPY", "RUN"):
+    if step.name in ("ADD", "COPY", "RUN", "WORKDIR"):
         parts.append(sorted(variables.items()))
     digest.update(json.dumps(parts).encode())
     for source, source_stage in _sources(step, variables):
@@ -66,7 +66,8 @@ def next_key(
             digest.update(key_of(source_stage).encode())
         else:
             parents = step.name == "COPY" and step.has_flag("parents")
-            for found, _ in context.find_paths(source, any_depth=parents):
+            for found, path in context.find_paths(source, any_depth=parents):
+                digest.update(json.dumps(path).encode())
                 _add_files(digest, context.walk(found))
     return digest.hexdigest()
 
@@ -79,7 +80,7 @@ def _sources(step: Instruction, variables: Mapping[str, str]) -> Iterable[tuple[
                 continue
             word = expand(text, variables, step.escape)
             if step.name == "ADD" and is_remote(word):
-                if not step.flag("checksum"):
+                if not expand(step.flag("checksum"), variables, step.escape):
                     raise ClientError(f"{word} may have changed")
             else:
                 yield word, step.flag("from")

@@ -17,7 +17,7 @@ from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_contract.errors import PrismError
-from prism_contract.image_names import BUILD_CACHE_VOLUME
+from prism_contract.image_names import BUILD_CACHE_VOLUME, is_cache_volume
 from prism_contract.limits import GIB
 from prism_contract.names import NODE_LABEL
 from prism_contract.numerals import is_integer, parse_integer
@@ -80,7 +80,7 @@ class CacheVolumes:
             # One cache can only be at one path. A second one with the same id gets no volume.
             paths = {
                 _name(sandbox.node_id, options.get("id") or path): path
-                for path, options in wanted.items()
+                for path, options in list(wanted.items())[:_VOLUMES_MAX]
             }
             new, unused = await self._create(sandbox.node_id, set(paths))
             stubs = [path for path in paths.values() if not await files.sandbox.files.exists(path)]
@@ -104,7 +104,8 @@ class CacheVolumes:
                         await files.sandbox.files.remove(path, recursive=True)
 
         stack.push_async_exit(unmount)
-        for name, path in paths.items():
+        # All builds take the locks in the same order, so that they cannot deadlock.
+        for name, path in sorted(paths.items()):
             if _is_exclusive(wanted[path]):
                 await _lock(files.sandbox, path, stack)
             if name in unused:
@@ -120,7 +121,7 @@ class CacheVolumes:
         existing = [
             each
             for each in await list_volumes(self._connection)
-            if each.name.startswith(BUILD_CACHE_VOLUME) and each.node_id in ("", node_id)
+            if is_cache_volume(each.name) and each.node_id in ("", node_id)
         ]
         missing = names - {each.name for each in existing}
         unused = sorted(

@@ -14,6 +14,7 @@ import ssl
 import subprocess
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Final
@@ -33,7 +34,7 @@ TIME_MAX_S: Final = 900.0
 _IDLE_MAX_S: Final = 60.0
 #: A download fails if this many requests in a row are redirected.
 _REDIRECTS_MAX: Final = 10
-#: The limits for size and time are checked after each piece of this size.
+#: The limits for size and time are checked after each read of at most this size.
 _READ_BYTES: Final = 1 << 20
 _PORTS: Final = {"http": 80, "https": 443}
 _CHECKSUM_PREFIX: Final = "sha256:"
@@ -69,7 +70,7 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
         digest = hashlib.sha256()
         size = 0
         with response, target.open("wb") as file:
-            while data := response.read(_READ_BYTES):
+            while data := response.read1(_READ_BYTES):
                 size += len(data)
                 if size > SIZE_MAX_BYTES or time.monotonic() > end_s:
                     raise ClientError(
@@ -80,8 +81,8 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
         if response.length:
             raise ClientError(f"{url}: the connection ended too early")
         target.chmod(0o600)  # as in Docker
-        if changed := response.headers.get("Last-Modified"):
-            modified_s = parsedate_to_datetime(changed).timestamp()
+        with suppress(ValueError, OverflowError):  # the header is missing or invalid
+            modified_s = parsedate_to_datetime(response.getheader("Last-Modified", "")).timestamp()
             os.utime(target, (modified_s, modified_s))
     except (OSError, http.client.HTTPException, ValueError) as error:
         raise ClientError(f"{url}: {error}") from None
@@ -90,7 +91,9 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
         raise ClientError(f"{url}: it has the checksum {actual}, not {checksum}")
 
 
-def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Path:
+def clone(
+    url: str, target: Path, network: pb.Network, checksum: str = "", *, keep_git: bool
+) -> Path:
     """Write the files of a Git repository into a new directory, without those of submodules.
 
     Args:
@@ -98,13 +101,14 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
             subdirectory.
         target: The new directory.
         network: The network rules that say which addresses are allowed.
+        checksum: The expected commit id, or a prefix of it. If empty, any commit is accepted.
         keep_git: Whether to keep the directory `.git`.
 
     Returns:
         The directory with the files, which is in `target`.
 
     Raises:
-        ClientError: The address is not allowed, or `git` failed.
+        ClientError: The address is not allowed, `git` failed, or the commit is another one.
     """
     parts = urlsplit(url)
     reference, _, directory = parts.fragment.partition(":")
@@ -115,11 +119,16 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
     address = _find_address(parts, network)
     host = f"[{address}]" if ":" in address else address
     # Ignore the user's Git configuration, such as credentials and filter programs. Use no proxy: a
-    # proxy would connect to any address, and this machine must check the address.
+    # proxy would connect to any address, and this machine must check the address. In a Git
+    # hook, variables such as GIT_DIR would make the commands change the user's own repository.
     environment = {
-        name: text for name, text in os.environ.items() if not name.lower().endswith("_proxy")
+        name: text
+        for name, text in os.environ.items()
+        if not name.lower().endswith("_proxy")
+        and (not name.startswith("GIT_") or name.startswith(("GIT_SSL_", "GIT_EXEC_PATH")))
     }
     environment |= {
+        "HOME": os.devnull,  # hides the credentials in .netrc
         "GIT_CONFIG_GLOBAL": os.devnull,
         "GIT_CONFIG_NOSYSTEM": "1",
         "GIT_TERMINAL_PROMPT": "0",
@@ -142,6 +151,7 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
         ("init", "-q"),
         (*fetch, "--", clean, reference or "HEAD"),
         ("checkout", "-q", "FETCH_HEAD"),
+        ("rev-parse", "HEAD"),
     ):
         target.mkdir(exist_ok=True)
         try:
@@ -159,12 +169,14 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
             raise ClientError(f"{shorten(url)}: git: {error}") from None
         if result.returncode:
             raise ClientError(f"{shorten(url)}: git: {result.stderr.strip()}")
+    if not (commit := result.stdout.strip()).startswith(checksum.lower()):
+        raise ClientError(f"{shorten(url)}: it has the commit {commit}, not {shorten(checksum)}")
     if not keep_git:
         shutil.rmtree(target / ".git")
     subdirectory = target / directory.strip("/")
     if not subdirectory.resolve().is_relative_to(target.resolve()) or not subdirectory.is_dir():
         raise ClientError(f"{shorten(url)}: it has no directory {shorten(directory)}")
-    return subdirectory
+    return subdirectory.resolve()
 
 
 def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
@@ -206,11 +218,13 @@ def _find_address(parts: SplitResult, network: pb.Network) -> str:
         egress.matches(rule.name, name) and _has_port(rule.ports, port)
         for rule in network.allow_dns
     )
+    # A lookup sends the name to a DNS server, which a build without a network must not do.
+    may_look_up = is_named or network.allow
     try:
-        address_infos = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        infos = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM) if may_look_up else []
     except OSError as error:
         raise ClientError(f"{shorten(name)}: {error.strerror}") from None
-    for text in [str(each[4][0]) for each in address_infos]:
+    for text in [str(each[4][0]) for each in infos]:
         address = ipaddress.ip_address(text)
         if is_named and egress.is_public(address):
             return text

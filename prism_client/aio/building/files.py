@@ -103,8 +103,6 @@ class StageFiles:
             for source in sources:
                 place = target
                 for each, path in self.context.find_paths(source, any_depth=parents):
-                    if exclude and each.name and exclude.match(each.name) and not is_folder(each):
-                        continue
                     if parents:
                         place = posixpath.join(target, path_with_parents(source, path))
                     await self.send_source(each, place, owner, exclude)
@@ -153,7 +151,7 @@ class StageFiles:
         if await asyncio.to_thread(is_folder, source):
             directory = await self.make_directories(target, Owner(*owner[:2]))
             await self.send(directory, [Source("", source.content)], owner, exclude)
-        else:
+        elif not (exclude and exclude.match(source.name)):
             directory, name = await self.place(target, owner)
             await self.send(directory, [Source(name or source.name, source.content)], owner)
 

@@ -57,11 +57,19 @@ async def mount_all(
             target = resolved.path
             stack.push_async_callback(_remove_parents, files, target, resolved.existing)
         requested.append((options, target))
-    volumes = await caches.mount(
-        files,
-        {at: each for each, at in requested if each["type"] == "cache" and at not in ("", "/")},
-        stack,
-    )
+    # An outer mount comes first, or it would hide the mounts below it.
+    requested.sort(key=lambda each: each[1])
+    # Other mounts are copies. In a volume, other builds would see them, even secrets. Above a
+    # volume, they would hide it.
+    copies = [path for options, path in requested if path and options["type"] != "cache"]
+    wanted = {
+        path: options
+        for options, path in requested
+        if options["type"] == "cache"
+        and path not in ("", "/")
+        and not any(each.startswith(f"{path}/") or path.startswith(f"{each}/") for each in copies)
+    }
+    volumes = await caches.mount(files, wanted, stack)
     mounts = _Mounts(step, files, environment, secrets, stack)
     for options, target in requested:
         if options["type"] != "cache" or target not in volumes:
@@ -116,9 +124,6 @@ class _Mounts:
             await self._mount_cache(options, target)
         else:
             await self._move_aside(target)
-            self._stack.push_async_callback(
-                self._files.sandbox.files.remove, target, recursive=True
-            )
             if kind == "tmpfs":
                 await self._files.make_directories(target, Owner(mode="1777"))
             else:
@@ -127,6 +132,9 @@ class _Mounts:
                 await self._files.copy_to(
                     self._step, [source], target, Owner(), other, is_owned=False
                 )
+            self._stack.push_async_callback(
+                self._files.sandbox.files.remove, target, recursive=True
+            )
 
     async def _mount_secret(self, options: Mapping[str, str], target: str) -> None:
         name = options["id"]
@@ -141,9 +149,9 @@ class _Mounts:
             if not target:
                 return
         await self._move_aside(target)
-        self._stack.push_async_callback(self._files.sandbox.files.remove, target)
         secret = Source("", self._secrets[name])
         await self._files.send_source(secret, target, _owner(options, "400"))
+        self._stack.push_async_callback(self._files.sandbox.files.remove, target)
 
     async def _mount_cache(self, options: Mapping[str, str], target: str) -> None:
         """Put the files of a cache at a path. Between commands, they are stored elsewhere."""

@@ -12,6 +12,7 @@ from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_w
 from prism_formats.dockerfile.words import WordError, expand, split
 
 _PLATFORM: Final = re.compile(r"\$\{?(?:BUILD|TARGET)(?:ARCH|OS|PLATFORM|VARIANT)")
+_ARCHITECTURE_ALIASES: Final = {"aarch64": "arm64", "x86-64": "amd64", "x86_64": "amd64"}
 _STAGE_NAME: Final = re.compile(r"[a-z][-a-z0-9_.]*")
 _FLAGS: Final = {
     "ADD": ("checksum", "chmod", "chown", "exclude", "keep-git-dir", "link", "unpack"),
@@ -66,6 +67,12 @@ def needs_platform(instructions: Iterable[Instruction]) -> bool:
         each.name in ("ARG", "FROM") and _PLATFORM.search(f"{each.flag('platform')} {each.text}")
         for each in instructions
     )
+
+
+def matches_platform(wanted: str, actual: str) -> bool:
+    """Return whether a `--platform`, such as linux/x86_64 or amd64, means the platform OS/ARCH."""
+    names = wanted.lower().split("/")[:2]
+    return all(_ARCHITECTURE_ALIASES.get(name, name) in actual.split("/") for name in names)
 
 
 def make_plan(

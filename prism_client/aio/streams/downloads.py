@@ -69,7 +69,7 @@ async def download(
 async def _skip(
     responses: AsyncGenerator[Any, None], size_bytes: int, crc32: int, mismatch: PrismError
 ) -> AsyncGenerator[Any, None]:
-    """Yield responses without their first bytes. Raise `mismatch` if those are other ones."""
+    """Yield responses without their first bytes. Raise `mismatch` if these bytes differ."""
     skipped = _Checksum()
     async with aclosing(responses):
         async for response in responses:

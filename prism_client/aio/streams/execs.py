@@ -94,7 +94,7 @@ class ExecStream:
         self.missed_bytes = 0
         self.is_connected = False
         self.discard_output: Callable[[], None] | None = None
-        #: What the next node must know to go on. Its `run` is 0 unless the sandbox is restorable.
+        #: Describes the output so far, for a recovery. `run` is 0 unless the sandbox is restorable.
         self._received = pb.ReceivedOutput()
         #: The run of the command from which the current call reads.
         self._run = 0
@@ -108,7 +108,7 @@ class ExecStream:
         if start is not None:
             start.skip_unread_output = skips_unread
             start.inline_result = only_receives
-        #: What the first response has brought and `receive` has not returned yet, the last first.
+        #: Output and exit from the first response that `receive` has yet to return, in reverse.
         self._inlined: list[pb.ExecOutput | pb.ExecExit] = []
         #: Number of bytes of output that were received.
         self._sequence = after_sequence
