@@ -266,3 +266,10 @@ def parse_step_name(name: str) -> tuple[str, int] | None:
     """Return the sandbox id and step number in a `step_name`; None for any other name."""
     match = re.fullmatch(r"(sb-[0-9a-z]+)-step-(0|[1-9][0-9]{0,15})", name)
     return None if match is None else (match[1], parse_integer(match[2]))
+
+
+def is_cache_volume(name: str) -> bool:
+    """Return whether a build has made a volume. A user's volume can have the same prefix."""
+    return name.startswith(BUILD_CACHE_VOLUME) and bool(
+        re.fullmatch("[0-9a-f]{24}", name.removeprefix(BUILD_CACHE_VOLUME))
+    )

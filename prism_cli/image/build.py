@@ -134,6 +134,8 @@ def _read_argument(text: str) -> tuple[str, str]:
 
 def _read_secret(text: str) -> tuple[str, bytes]:
     pairs = dict(part.partition("=")[::2] for part in text.split(","))
+    if unknown := sorted(pairs.keys() - {"id", "src", "source", "env", "type"}):
+        raise typer.BadParameter(f"unknown key {unknown[0]!r}", param_hint="'--secret'")
     name = pairs.get("id", "")
     file = pairs.get("src") or pairs.get("source") or ""
     variable = pairs.get("env") or name
@@ -142,7 +144,7 @@ def _read_secret(text: str) -> tuple[str, bytes]:
             links.resolve(file)
             return name, Path(file).read_bytes()
         if name and variable in os.environ:
-            return name, os.environ[variable].encode()
+            return name, os.fsencode(os.environ[variable])
     except OSError as error:
         raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'--secret'") from None
     raise typer.BadParameter(

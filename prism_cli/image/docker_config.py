@@ -44,11 +44,11 @@ def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
 
 
 def _is_for(key: str, registry: str) -> bool:
-    """Return whether a key of `auths` matches a registry. An empty registry matches all keys."""
+    """Return whether a key of `auths` matches a registry. An empty one matches any registry."""
     try:
-        return not registry or parse_registry(key) == registry
+        return registry in ("", parse_registry(key))
     except InvalidArgumentError:
-        return False  # podman also writes keys for a part of a registry
+        return False  # Docker and Podman also write keys with a path
 
 
 def _to_login(key: str, entry: dict[str, Any]) -> image_pb2.LoginRequest:

@@ -7,16 +7,17 @@ from prism.image.v1 import image_pb2
 from prism.image.v1.image_pb2 import NodeFailure
 from prism.volume.v1 import volume_pb2
 
-from prism_cli.calls import remove_each
+from prism_cli.calls import as_error, remove_each
 from prism_cli.command import command
 from prism_cli.image.commands import REMOVE_TIMEOUT_S
 from prism_cli.settings import Settings
+from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.aio.images import list_images
 from prism_client.aio.volumes import list_volumes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_contract.image_names import BUILD_CACHE, BUILD_CACHE_VOLUME
+from prism_contract.image_names import BUILD_CACHE, is_cache_volume
 
 
 @command("prune", examples=["prismctl image prune"])
@@ -27,11 +28,10 @@ def prune(settings: Settings) -> None:
     look for names that contain build-cache in `prismctl image ls` and `prismctl volume ls`.
     """
     with Client(settings.client_config()) as client:
-        images, _ = run(list_images(client.connection))
+        images, failures = run(list_images(client.connection))
         volumes = run(list_volumes(client.connection))
-    # Both dictionaries map names to sizes in bytes.
     images_to_remove = {
-        name: image.size_bytes
+        name: image
         for image in images
         for name in image.references
         if name.startswith(f"{BUILD_CACHE}:") and not any(copy.in_use for copy in image.copies)
@@ -39,7 +39,7 @@ def prune(settings: Settings) -> None:
     volumes_to_remove = {
         volume.name: volume.used_bytes
         for volume in volumes
-        if volume.name.startswith(BUILD_CACHE_VOLUME) and not volume.sandbox_count
+        if is_cache_volume(volume.name) and not volume.sandbox_count
     }
     removed_bytes = 0
 
@@ -56,10 +56,15 @@ def prune(settings: Settings) -> None:
             image_pb2.DeleteImageRequest(image=name),
             timeout_s,
         )
-        removed_bytes += images_to_remove[name]
-        return bool(response.node_names), response.failures
+        if is_removed := bool(response.node_names or not response.failures):
+            image = images_to_remove[name]
+            image.references.remove(name)
+            if not image.references:  # the files stay as long as the image has a name
+                removed_bytes += image.size_bytes
+        return is_removed, response.failures
 
     try:
         remove_each(settings, (*images_to_remove, *volumes_to_remove), remove)
     finally:
         sys.stderr.write(f"removed {format_bytes(removed_bytes)}\n")
+    fail_if_any(settings, [as_error(failure) for failure in failures])

@@ -262,6 +262,9 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             progress = self._api.memory.moves.progress(machine, [row.id])[row.id]
             node.moving += progress.moving
             node.staying.extend(progress.staying)
+        elif row.drain_ms and not node.sandboxes and machine.only_copies().on(row):
+            # Without this item, the drain would look complete.
+            node.only_copies.append("data that only operators can list")
         return node
 
     def _proto(self, machine: Machine, row: NodeRow) -> node_pb2.Node:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from prism_contract.downloads import parse_version
-from prism_contract.image_names import BUILD_CACHE_VOLUME, OTHER_DATA, SHARED, SNAPSHOT, split_owner
+from prism_contract.image_names import OTHER_DATA, SHARED, SNAPSHOT, is_cache_volume, split_owner
 from prism_control.state.catalogue import Status
 from prism_control.state.logs import LogRow
 from prism_control.state.node_groups import InstanceState
@@ -135,7 +135,7 @@ def has_last_log(tables: Tables, node: NodeRow) -> bool:
 
 def is_build_cache(volume: VolumeRow) -> bool:
     """Return whether a volume is a build cache, which builds can fill again."""
-    return plain_name(volume.name).startswith(BUILD_CACHE_VOLUME)
+    return is_cache_volume(plain_name(volume.name))
 
 
 def only_copy_of(items: Sequence[str]) -> str:

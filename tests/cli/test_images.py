@@ -7,8 +7,11 @@ from pathlib import Path
 
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.volume.v1 import volume_pb2
 
+from prism_cli.image.docker_config import read_logins
 from prism_contract.errors import NotFoundError
+from prism_contract.image_names import BUILD_CACHE
 from tests.cli.runners import Run, StartTerminal
 from tests.rigs.fakes.prism import FakePrism
 
@@ -148,3 +151,37 @@ def test_create_shows_the_pull_and_waits_as_long_as_it_progresses(
     session.wait_for_output(b"1 of 9 MB")
     fake.put("py")
     assert session.wait_for_exit() == 0
+
+
+def test_prune_counts_an_image_once_and_names_the_nodes_that_it_could_not_ask(
+    inline: Run, fake: FakePrism
+) -> None:
+    names = [f"{BUILD_CACHE}:a", f"{BUILD_CACHE}:b"]
+    image = image_pb2.Image(references=names, size_bytes=3 << 20)
+    fake.answers["ListImages"] = image_pb2.ListImagesResponse(images=[image], failures=[FAILURE])
+    fake.answers["DeleteImage"] = image_pb2.DeleteImageResponse()
+    done = inline("image", "prune", status=1)
+    assert done.stdout.decode().split() == names
+    assert b"removed 3" in done.stderr
+    assert b"agent-2: no answer" in done.stderr
+
+
+def test_login_skips_keys_that_are_not_registries(tmp_path: Path) -> None:
+    keys = ("https://index.docker.io/v1/access-token", REGISTRY)
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps({"auths": {key: {"password": "1"} for key in keys}}))
+    assert [each.registry for each in read_logins(file, "")] == [REGISTRY]
+
+
+def test_a_build_secret_with_an_unknown_key_is_refused(inline: Run, tmp_path: Path) -> None:
+    done = inline("image", "build", str(tmp_path), "-t", "a", "--secret=id=PATH,scr=a", status=2)
+    assert b"--secret" in done.stderr
+
+
+def test_prune_keeps_a_volume_whose_name_only_begins_like_a_cache(
+    inline: Run, fake: FakePrism
+) -> None:
+    names = ["build-cache-npm", f"build-cache-{'0' * 24}"]
+    volumes = [volume_pb2.Volume(name=name) for name in names]
+    fake.answers["ListVolumes"] = volume_pb2.ListVolumesResponse(volumes=volumes)
+    assert inline("image", "prune").stdout.decode().split() == names[1:]

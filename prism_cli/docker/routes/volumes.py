@@ -12,7 +12,7 @@ from prism_cli.docker.settings import volume_name
 from prism_cli.docker.values import NAME, Fields, Filters, format_time, new_id
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_contract.errors import NotFoundError, WrongStateError
-from prism_contract.image_names import BUILD_CACHE_VOLUME
+from prism_contract.image_names import is_cache_volume
 
 #: Docker gives this label to volumes that were created without a name.
 _ANONYMOUS = "com.docker.volume.anonymous"
@@ -111,7 +111,7 @@ async def list_all(engine: Engine, call: Call) -> Any:
     for volume in (*named, *(_anonymous(engine, name) for name in engine.anonymous)):
         each = _describe(engine, volume)
         if (
-            not volume.name.startswith(BUILD_CACHE_VOLUME)
+            not is_cache_volume(volume.name)
             and filters.allow_labels(each["Labels"] or {})
             and filters.allow("name", lambda it, name=each["Name"]: re.search(it, name))  # type: ignore[misc]
             and filters.allow_one_of("driver", "local")

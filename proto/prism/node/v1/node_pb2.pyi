@@ -431,7 +431,7 @@ class Node(_message.Message):
     def only_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The data of which this node has the only replica, such as "volume data" or "snapshot ready of
         project evals". After ten items, a last item gives the number of the remaining ones. Set only
-        for operators, and not in lists and watches.
+        for operators, and not in lists and watches. During a drain, other roles get a placeholder.
         """
 
     @_builtins.property

@@ -12,6 +12,7 @@ from prism_control.api.nodes import NodeServicer
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.scheduler.logs import LogPlanner
+from prism_control.state import commands
 from prism_control.state import commands as c
 from prism_control.state.logs import ChangeLog
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
@@ -111,7 +112,7 @@ def test_a_node_stops_only_after_a_check_of_its_logs(is_damaged: bool):
 
 def test_the_cache_of_builds_goes_with_its_node():
     fleet = fleet_with(a=())
-    use_volume(fleet, "build-cache-1")
+    use_volume(fleet, "build-cache-" + "1" * 24)
     fleet.run(CreateVolume("unused", "vol-2", 1))
     assert idle(fleet) == []
     fleet.boot()
@@ -252,7 +253,8 @@ def test_the_notice_of_a_spot_machine_names_what_is_lost_with_it():
 
 @pytest.mark.parametrize("role", [caller.Role.VIEWER, caller.Role.ADMIN, caller.Role.OPERATOR])
 async def test_only_operators_learn_of_the_data_of_all_projects(role):
-    machine = fleet_with(a=(READY,)).driver.machine
+    fleet = fleet_with(a=(READY,))
+    machine = fleet.driver.machine
     api = Mock(machine=lambda: machine, read_barrier=AsyncMock(), last_seen_ms=lambda _: 0)
     api.forwarder.call = lambda request, context, serve: serve(request, 1.0)
     caller.identity.set(dataclasses.replace(caller.identity.get(), role=role))
@@ -262,3 +264,6 @@ async def test_only_operators_learn_of_the_data_of_all_projects(role):
     node = await NodeServicer(api, Mock()).GetNode(request, context)
     is_operator = role is caller.Role.OPERATOR
     assert node.only_copies == (["snapshot ready of project evals"] if is_operator else [])
+    fleet.run(commands.DrainNode("a", 0))
+    (item,) = (await NodeServicer(api, Mock()).GetNode(request, context)).only_copies
+    assert ("evals" in item) == is_operator

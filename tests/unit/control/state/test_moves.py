@@ -157,7 +157,7 @@ def test_sandboxes_that_need_different_nodes_do_not_meet():
     assert "same gang" in driver.run_one(BeginMove(replace(MOVE, volumes=()))).message
 
 
-@pytest.mark.parametrize(("name", "directory"), [("data", "nfs"), ("build-cache-1", "")])
+@pytest.mark.parametrize(("name", "directory"), [("data", "nfs"), ("build-cache-" + "1" * 24, "")])
 def test_network_volumes_and_caches_of_builds_do_not_move(name: str, directory: str):
     driver = two_nodes()
     driver.run(CreateVolume(name, "vol-1", MIB, directory))
