@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from operator import itemgetter
 from typing import Annotated, Any, Final
 
@@ -46,7 +47,7 @@ from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_contract.errors import PrismError
+from prism_contract.errors import NotFoundError, PrismError
 
 #: Time between two measurements of --watch without --every.
 _EVERY_S_DEFAULT: Final = 2.0
@@ -67,7 +68,7 @@ def ls(settings: Settings) -> None:
     most sandboxes use far less than their limits. For all reservations: prismctl node info
     """
     with Client(settings.client_config()) as client:
-        nodes = list_nodes(client)
+        nodes = [_with_drain_progress(client, node) for node in list_nodes(client)]
     write_list(
         settings.format,
         nodes,
@@ -76,6 +77,15 @@ def ls(settings: Settings) -> None:
         empty="there are no nodes; to add one, start prism-agent (see prism-agent --help)",
         by_name=True,
     )
+
+
+def _with_drain_progress(client: Client, node: node_pb2.Node) -> node_pb2.Node:
+    """Return a listed node. If its drain looks complete, add the data that is still on it."""
+    if node.HasField("drain_time") and not node.sandboxes:
+        request = node_pb2.GetNodeRequest(node=node.id)
+        with suppress(NotFoundError):  # the node was removed after the list
+            return client.call(lambda stubs: stubs.nodes.GetNode, request)
+    return node
 
 
 @command("info", examples=["prismctl node info agent1", "prismctl node info agent1 -o yaml"])

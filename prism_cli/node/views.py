@@ -28,10 +28,14 @@ _FORMATTERS: Final[dict[str, Callable[[int], str]]] = {
 
 
 def state_of(node: pb.Node) -> str:
-    """Return the state of a node, with `CORDONED`, `DRAINING` or `DRAINED` if it applies."""
+    """Return the state of a node, with `CORDONED`, `DRAINING` or `DRAINED` if it applies.
+
+    DRAINED means that the machine can be turned off. It needs the fields that only GetNode sets.
+    """
     state = enum_name(pb.NodeState.DESCRIPTOR, node.state)
     if node.HasField("drain_time") and node.state != pb.NODE_STATE_LOST:
-        return f"{state},{'DRAINING' if node.sandboxes else 'DRAINED'}"
+        is_needed = node.sandboxes or node.moving or node.only_copies or node.staying
+        return f"{state},{'DRAINING' if is_needed else 'DRAINED'}"
     return f"{state},CORDONED" if node.cordoned else state
 
 
@@ -70,6 +74,8 @@ def _problems(node: pb.Node) -> str:
         problems.append(f"protection lags by {format_age(node.protection_lag.since_time)}")
     elif node.HasField("protection_lag"):
         problems.append("protection is incomplete")
+    if node.staying or (node.only_copies and not node.moving):
+        problems.append(f"data has not moved: prismctl node info {node.name}")
     return "; ".join(problems)
 
 

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -181,3 +182,15 @@ def test_doctor_tries_the_runtimes_unless_an_agent_runs_on_this_machine(
         gvisor.message = "this release is old"
         assert checks()["runtime gvisor"][0] == "WARNING"
         process.communicate(b"\n")
+
+
+@pytest.mark.parametrize(
+    "rest", [{}, {"moving": 1}, {"only_copies": ["volume a"]}, {"staying": ["volume a: no room"]}]
+)
+def test_a_node_is_drained_only_after_its_data_has_moved(
+    inline: Run, fake: FakePrism, node: node_pb2.Node, rest: dict[str, Any]
+) -> None:
+    node.drain_time.FromSeconds(1)
+    fake.answers["GetNode"] = details = node_pb2.Node(**rest)
+    details.MergeFrom(node)
+    assert (b",DRAINING" if rest else b",DRAINED") in inline("node", "ls").stdout

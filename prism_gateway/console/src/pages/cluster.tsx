@@ -7,7 +7,7 @@ import { describeLag } from "../history/protection";
 import { attempt, notify } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
-import { useClock, useData } from "../state";
+import { useClock, useData, useInterval } from "../state";
 import type { Amounts, Cluster, Node, ControlNode } from "../types";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Meter, Problem, State } from "../ui";
 import { Events } from "./events";
@@ -224,8 +224,12 @@ function UnreachableNode({ node }: { node: Node }) {
 
 /** Lists the data that would be lost with a node. GetNode returns this, but the list of nodes does not. */
 function OnlyCopies({ node }: { node: Node }) {
-  const { data } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
-  if (!data?.onlyCopies?.length && !data?.moving && !data?.staying?.length) return null;
+  const { data, error, reload } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
+  useInterval(reload, 5000);
+  if (!data || error) return <p class="note">Checking whether data is still on this node…</p>;
+  if (!data.onlyCopies?.length && !data.moving && !data.staying?.length) {
+    return data.drainTime && !data.sandboxes ? <p class="note good" role="status">Drained. You can stop this node.</p> : null;
+  }
   return (
     <p class="note">
       {!!data.onlyCopies?.length && `It has the only copy of ${data.onlyCopies.join(", ")}. `}
@@ -236,7 +240,7 @@ function OnlyCopies({ node }: { node: Node }) {
   );
 }
 
-/** Shows the progress of a drain, and notifies the user when it is complete. */
+/** Shows the progress of a drain, and notifies the user when the last sandbox has left. */
 function Drain({ node, until: end }: { node: Node; until: string }) {
   useClock();
   const remaining = node.sandboxes ?? 0;
@@ -245,12 +249,10 @@ function Drain({ node, until: end }: { node: Node; until: string }) {
   const before = useRef(remaining);
   highest.current = Math.max(highest.current, remaining);
   useEffect(() => {
-    if (before.current && !remaining) notify(`${node.name} has no sandboxes any more. You can stop it.`);
+    if (before.current && !remaining) notify(`${node.name} has no sandboxes any more.`);
     before.current = remaining;
   }, [remaining]);
-  if (!remaining) {
-    return <><p class="note good" role="status">Drained. You can stop this node.</p><OnlyCopies node={node} /></>;
-  }
+  if (!remaining) return <OnlyCopies node={node} />;
   const isOver = Date.parse(end) <= Date.now();
   return (
     <div class="drain">
