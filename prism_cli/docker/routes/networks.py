@@ -51,10 +51,12 @@ async def create(engine: Engine, call: Call) -> None:
     body = Fields(await call.json())
     if not body.get("Name", ""):
         raise DockerError(400, "invalid name: a network needs one")
+    if (name := body.get("Name", "")) in ("default", "host"):
+        raise DockerError(403, f"{name} is a pre-defined network and cannot be created")
     if body.get("Driver", "") not in ("", "bridge", "default"):
         raise refuse(f"the driver {body.get('Driver', '')!r}", "all networks are like bridge")
     network = Network(
-        body.get("Name", ""),
+        name,
         is_internal=body.get("Internal", False),
         labels=body.labels(),
         options=body.part("Options").raw,

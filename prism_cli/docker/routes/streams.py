@@ -91,13 +91,16 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
     until_ns = time_parameter(call, "until")
     has_terminal = container.settings.config["Tty"]
     has_times = call.flag("timestamps")
+    # By stream. A followed line can arrive in several pieces, and only the first gets a timestamp.
+    needs_time = dict.fromkeys(streams, has_times)
 
     async def send(lines: Iterable[Piece]) -> None:
         for number, (stream, data, time_ns) in enumerate(lines, 1):
             if number % _YIELD_AFTER_LINES == 0:
                 await asyncio.sleep(0)
             if stream in streams and since_ns <= time_ns <= (until_ns or time_ns):
-                prefix = f"{format_time(time_ns)} ".encode() if has_times else b""
+                prefix = f"{format_time(time_ns)} ".encode() if needs_time[stream] else b""
+                needs_time[stream] = has_times and data.endswith(b"\n")
                 await call.write(frame(stream, prefix + data, has_terminal=has_terminal))
 
     async def follow(reader: Reader) -> None:
@@ -216,7 +219,11 @@ async def create_exec(engine: Engine, call: Call, name: str) -> None:
         new_id(), container, start, {it for it in wanted if wanted[it]}, has_input, keys
     )
     if len(container.execs) == container.execs.maxlen:
-        del engine.execs[container.execs[0]]
+        # The client of a running exec still needs its exit code.
+        ended = (it for it in container.execs if engine.execs[it].exit_code is not None)
+        oldest = next(ended, container.execs[0])
+        container.execs.remove(oldest)
+        del engine.execs[oldest]
     container.execs.append(execution.id)
     engine.execs[execution.id] = execution
     container.emit_event(f"exec_create: {' '.join(argv)}", execID=execution.id)

@@ -1,6 +1,7 @@
 """The daemon itself: its version, its description, and its events."""
 
 import asyncio
+import re
 import time
 from collections import Counter
 from contextlib import suppress
@@ -92,6 +93,8 @@ async def events(engine: Engine, call: Call) -> None:
     async def send(event: dict[str, Any]) -> None:
         actor = event["Actor"]["ID"]
         attributes = event["Actor"]["Attributes"]
+        image = attributes.get("name" if event["Type"] == "image" else "image", "")
+        repository = re.sub(r"(:[^/@]*)?(@.*)?$", "", image)
 
         def is_about(value: str) -> bool:
             return bool(actor.startswith(value) or value == attributes.get("name"))
@@ -102,7 +105,7 @@ async def events(engine: Engine, call: Call) -> None:
             and filters.allow_one_of("event", event["Action"], event["Action"].partition(":")[0])
             and filters.allow_one_of("scope", "local")
             and filters.allow_labels(attributes)
-            and filters.allow_one_of("image", actor, attributes.get("image", ""))
+            and filters.allow_one_of("image", actor, image, repository)
             and all(filters.allow(kind, is_about) for kind in kinds if kind != "image")
         ):
             await call.write_json(event)
