@@ -148,9 +148,23 @@ class _Reader:
         yield from iterate(self._read_all())
 
     async def _histories(self) -> AsyncIterator[pb.History]:
+        seen_ids = set()
         for name in self._names:
             request = pb.GetHistoryRequest(sandbox=name)
-            yield await self._connection.call(lambda stubs: stubs.histories.GetHistory, request)
+            try:
+                history = await self._connection.call(
+                    lambda stubs: stubs.histories.GetHistory, request
+                )
+            except (UnreachableError, UnauthenticatedError):
+                raise
+            except PrismError as error:
+                if len(self._names) == 1:
+                    raise
+                self._record_incomplete(name, error.message)
+                continue
+            if history.sandbox_id not in seen_ids:
+                seen_ids.add(history.sandbox_id)
+                yield history
         if not self._names:
             async for page in self._search.pages(self._connection, self._limit):
                 for history in page:
@@ -192,13 +206,16 @@ class _Reader:
         except PrismError as error:
             history.warning = error.message
         if history.warning:
-            self._incomplete_count += 1
-            self._example = self._example or f"{history.sandbox_name}: {history.warning}"
+            self._record_incomplete(history.sandbox_name, history.warning)
         yield _Page(history, last_steps, is_last=True)
+
+    def _record_incomplete(self, name: str, reason: str) -> None:
+        self._incomplete_count += 1
+        self._example = self._example or f"{name}: {reason}"
 
 
 def _read_ahead(pages: AsyncIterator[_Page]) -> tuple[AsyncIterator[_Page], asyncio.Future[_Page]]:
-    # A TaskGroup cannot span the turns of a generator, so `_read_all` cancels these tasks itself.
+    # A TaskGroup cannot span the yields of a generator, so `_read_all` cancels these tasks itself.
     return pages, asyncio.ensure_future(anext(pages))  # noqa: TID251
 
 

@@ -40,7 +40,7 @@ Limit = Annotated[
 
 
 class Search:
-    """A search for histories, and what its pages have said so far."""
+    """A search for histories, with the total size and the warning of the pages read so far."""
 
     def __init__(
         self, label: list[str] | None, condition: str, changed: str, order_by: str

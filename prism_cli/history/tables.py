@@ -176,7 +176,7 @@ class ParquetTable(JsonTable):
         self._file.seek(0)
         self._file.truncate()
         self._bytes = 0
-        self._parts = self._parts + 1
+        self._parts += 1
 
     def close(self) -> None:
         """Release the files."""

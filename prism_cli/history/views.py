@@ -223,7 +223,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     usage = step.exit.usage
     more = step.changed_count - len(step.changed_paths)
     cpu_s = usage.cpu_time.ToNanoseconds() / 1e9
-    has_ended_them = step.kind in (pb.STEP_KIND_START, pb.STEP_KIND_END)
+    ends_programs = step.kind in (pb.STEP_KIND_START, pb.STEP_KIND_END)
     lines = [
         ("Step", str(step.number)),
         *titled_lines("Command", command_of(step).splitlines()),
@@ -235,7 +235,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("Memory", _memory(step)),
         ("Out of memory", f"{usage.oom_kills} processes were killed" if usage.oom_kills else ""),
         ("Overlaps", "other commands or marks came at the same time" if step.overlaps else ""),
-        *titled_lines("Ended programs" if has_ended_them else "Also running", [*step.programs]),
+        *titled_lines("Ended programs" if ends_programs else "Also running", [*step.programs]),
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),

@@ -151,3 +151,13 @@ def test_an_object_in_place_of_an_id_names_the_attribute(fake: FakePrism) -> Non
         episode: Any = prism.histories.list()[0]
         with pytest.raises(TypeError, match="use its `sandbox_id`"):
             prism.history(episode)
+
+
+def test_an_export_by_names_has_each_existing_history_once(inline: Run, fake: FakePrism) -> None:
+    add_histories(fake, 1)
+    fake.steps = [command(0, "make")]
+    fake.answers["GetHistory"] = fake.histories[0]
+    fake.fail("GetHistory", NotFoundError("expired"))
+    done = inline("history", "export", "old", "n0", "n0", status=1)
+    assert len(done.stdout.splitlines()) == 1
+    assert b"old: expired" in done.stderr
