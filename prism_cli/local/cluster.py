@@ -8,6 +8,7 @@ virtual environment was deleted. The pid and start time of each process are stor
 import contextlib
 import json
 import os
+import shlex
 import shutil
 import signal
 import stat
@@ -253,7 +254,8 @@ def delete_links() -> None:
 def delete_files() -> None:
     """Delete the cluster's files. The settings are last: they mark RUN as created by `up`."""
     delete_links()
-    (RUN / SECRETS_KEY).unlink(missing_ok=True)
+    for name in (SECRETS_KEY, "secrets.new", "settings.new"):
+        (RUN / name).unlink(missing_ok=True)
     for path in existing_files():
         if path.is_dir():
             shutil.rmtree(path)
@@ -288,7 +290,8 @@ def running_pid(name: str) -> int | None:
         record = json.loads((RUN / f"{name}.json").read_text())
     except (OSError, ValueError):
         return None
-    return record["pid"] if start_time(record["pid"]) == record["start_time"] else None
+    started = start_time(record["pid"])
+    return record["pid"] if started and started == record["start_time"] else None
 
 
 def started_daemons() -> list[str]:
@@ -313,11 +316,10 @@ def stop(name: str) -> None:
     pid = running_pid(name)
     if pid is None:
         return
-    started = start_time(pid)
     with contextlib.suppress(ProcessLookupError):  # The process may end at any time.
         os.kill(pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_TIMEOUT_S
-        while start_time(pid) == started:
+        while running_pid(name) == pid:
             if time.monotonic() > deadline:
                 print(f"  {name} does not stop; killing it", file=sys.stderr)
                 os.kill(pid, signal.SIGKILL)
@@ -422,15 +424,16 @@ def down_command() -> str:
     return _command("down", "PRISM_RUN_DIR")
 
 
-def up_command() -> str:
-    """Return what to type to start this cluster again."""
-    return _command("up", "PRISM_RUN_DIR", "PRISM_PORT_BASE")
+def up_command(**changed: str) -> str:
+    """Return what to type to start this cluster again, with some variables changed."""
+    return _command("up", "PRISM_RUN_DIR", "PRISM_PORT_BASE", **changed)
 
 
-def _command(verb: str, *variables: str) -> str:
+def _command(verb: str, *variables: str, **changed: str) -> str:
     values = {**os.environ, "PRISM_RUN_DIR": str(RUN)}
     words = ["sudo"] if SUDO_UID else []
-    words += [f"{name}={values[name]}" for name in variables if name in os.environ]
+    shown = {name: values[name] for name in variables if name in os.environ} | changed
+    words += [f"{name}={shlex.quote(value)}" for name, value in shown.items()]
     return " ".join((*words, RUNNER, verb))
 
 

@@ -66,10 +66,11 @@ def _require_linux() -> None:
 
 def _change(settings: Settings, action: Callable[[], None]) -> None:
     """Start or stop the cluster. Print progress for people, or the final processes for programs."""
-    # A user who passes --api means another cluster.
-    if settings.api:
+    # A user who passes --api or --region means another cluster.
+    if settings.api or settings.region:
+        flag = "--api" if settings.api else "--region"
         raise InvalidArgumentError(
-            "this command is only for the cluster on this machine; remove --api"
+            f"this command is only for the cluster on this machine; remove {flag}"
         )
     is_for_people = settings.format is Format.TABLE
     before = cluster.running_daemons()

@@ -38,6 +38,7 @@ from prism_cli.local.cluster import (
     start_time,
     started_daemons,
     stop_all,
+    up_command,
     write_settings,
 )
 from prism_cli.local.missing import describe_missing
@@ -79,7 +80,7 @@ class Ports:
 
     def node(self, number: int) -> int:
         """Return the port of an agent."""
-        return (7117 if self.base is None else self.base + 20) + number
+        return 7117 + number if self.base is None else self.base + 20 + _agent_offset(number)
 
     def control_metrics(self, number: int) -> int:
         """Return the port of a control node's metrics."""
@@ -87,11 +88,16 @@ class Ports:
 
     def agent_metrics(self, number: int) -> int:
         """Return the port of an agent's metrics."""
-        return 9421 + 2 * number if self.base is None else self.base + 40 + number
+        return 9421 + 2 * number if self.base is None else self.base + 40 + _agent_offset(number)
 
     def gateway(self) -> int:
         """Return the port of the gateway."""
         return 8080 if self.base is None else self.base + 50
+
+
+def _agent_offset(number: int) -> int:
+    """Return the offset of an agent's ports. A range has ten, so more agents follow the gateway."""
+    return number if number < 10 else number + 30
 
 
 def vm_variable(default: str) -> str:
@@ -259,6 +265,12 @@ def up() -> None:
     agents = (
         integer_variable("PRISM_AGENTS", (stored_settings or {}).get("agents"), 1, AGENTS_MAX) or 2
     )
+    for number in range(agents + 1, AGENTS_MAX + 1):
+        if running_pid(f"agent{number}") is not None:
+            raise ClusterError(
+                f"PRISM_AGENTS={agents}: agent{number} still runs; for fewer nodes, first delete "
+                f"the cluster: {down_command()}"
+            )
     ports = Ports(port_base(stored_settings))
     egress = integer_variable("PRISM_EGRESS", (stored_settings or {}).get("egress"), 0, 1) or 0
     vm_before = (stored_settings or {}).get("vm", "off")
@@ -331,7 +343,7 @@ def check_vm(status: dict[str, Any], vm: str) -> None:
     """
     if not status.get("ready"):
         # Agents look for QEMU and the kernel only when they start.
-        advice = f"after you have changed this, run: {down_command()}; PRISM_VM={vm} {RUNNER} up"
+        advice = f"after you have changed this, run: {down_command()}; {up_command(PRISM_VM=vm)}"
         if vm == "kvm":
             advice += "; without KVM, use PRISM_VM=emulation"
         raise ClusterError(f"virtual machines do not work here: {status['message']}; {advice}")

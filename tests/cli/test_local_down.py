@@ -8,6 +8,7 @@ import pytest
 
 from prism_cli.local import cluster
 from prism_contract import operator_file
+from tests.cli.runners import Run
 
 
 def test_only_the_links_of_this_cluster_are_deleted(
@@ -41,3 +42,31 @@ def test_the_daemon_of_another_user_is_not_stopped(
 def test_the_script_of_make_down_needs_no_packages() -> None:
     load = f"import runpy; runpy.run_path({cluster.__file__!r})"
     subprocess.run([sys.executable, "-I", "-S", "-c", load], check=True)
+
+
+def test_a_daemon_that_ended_before_its_record_was_written_does_not_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "agent1.json").write_text('{"pid": 99999999, "start_time": null}')
+    monkeypatch.setattr(cluster, "RUN", tmp_path)
+    assert cluster.running_daemons() == []
+
+
+def test_the_files_of_an_interrupted_start_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(cluster, "RUN", tmp_path / "run")
+    cluster.RUN.mkdir()
+    cluster.write_settings({"base": None})
+    for name in ("settings.new", "secrets.new"):
+        (cluster.RUN / name).touch()
+    cluster.delete_files()
+    assert not cluster.RUN.exists()
+
+
+def test_down_with_a_region_keeps_the_local_cluster(
+    monkeypatch: pytest.MonkeyPatch, inline: Run
+) -> None:
+    monkeypatch.setattr(cluster, "down", lambda: pytest.fail("the cluster is deleted"))
+    assert b"remove --region" in inline("--region", "west", "down", status=2).stderr

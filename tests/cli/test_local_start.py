@@ -1,7 +1,10 @@
 """The flags that `prismctl up` gives to its daemons, and the commands that it suggests."""
 
+from pathlib import Path
+
 import pytest
 
+from prism_cli.local import cluster, start
 from prism_cli.local.cluster import BIN, ROOT
 from prism_cli.local.start import Ports, daemons, prismctl_command
 
@@ -18,3 +21,29 @@ def test_make_up_suggests_commands_that_work_outside_make(monkeypatch: pytest.Mo
     monkeypatch.setenv("PATH", str(BIN))
     monkeypatch.setenv("MAKELEVEL", "1")
     assert prismctl_command() == ".venv/bin/prismctl"
+
+
+@pytest.mark.parametrize("base", [None, 15000])
+def test_no_two_daemons_share_a_port(base: int | None) -> None:
+    largest = daemons(Ports(base), cluster.AGENTS_MAX, 0, "off")
+    ports = [port for it in largest for _, port in it.ports]
+    assert len(set(ports)) == len(ports)
+
+
+def test_advice_for_virtual_machines_starts_the_same_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("PRISM_RUN_DIR", "/a b")
+    monkeypatch.setattr(cluster, "RUN", Path("/a b"))
+    monkeypatch.setattr(cluster, "SUDO_UID", 1000)
+    with pytest.raises(cluster.ClusterError, match=r"; sudo PRISM_RUN_DIR='/a b' .*PRISM_VM=kvm"):
+        start.check_vm({"message": "no QEMU"}, "kvm")
+
+
+def test_up_does_not_forget_running_agents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PRISM_AGENTS", "1")
+    monkeypatch.setattr(start, "read_settings", lambda: None)
+    monkeypatch.setattr(start, "running_pid", {"agent2": 7}.get)
+    monkeypatch.setattr(start, "check_ports", lambda _: pytest.fail("the cluster starts"))
+    with pytest.raises(cluster.ClusterError, match="agent2 still runs"):
+        start.up()
