@@ -51,6 +51,15 @@ class EventLoop:
         finally:
             self.has_ended = True
 
+    def _can_wait(self) -> bool:
+        """Return whether the loop makes progress while the calling thread waits."""
+        return not self.has_ended and threading.get_ident() != self._thread.ident
+
+    def _cannot_wait_error(self) -> RuntimeError:
+        if self.has_ended:
+            return RuntimeError("the program is ending, and cannot use Prism any more")
+        return RuntimeError("this callback runs in the thread of Prism, and cannot call Prism")
+
     def run(self, awaitable: Awaitable[Result]) -> Result:
         """Run an awaitable in the loop, and return its result.
 
@@ -58,11 +67,11 @@ class EventLoop:
         is cancelled, and this waits until it has cleaned up.
 
         Raises:
-            RuntimeError: The program is ending, and the loop has stopped.
+            RuntimeError: The program is ending, or the caller is a callback in the loop's thread.
         """
-        if self.has_ended:
+        if not self._can_wait():
             _discard(awaitable)
-            raise RuntimeError("the program is ending, and cannot use Prism any more")
+            raise self._cannot_wait_error()
         tasks: list[asyncio.Future[Result]] = []
         # A signal handler may raise at any point of this method. Objects that are written in
         # Python, such as an Event, could then keep their lock, and the loop would wait for it.
@@ -118,12 +127,15 @@ class EventLoop:
                 yield item
         finally:
             close = getattr(items, "aclose", None)
-            if close is not None:
+            # The garbage collector can run this in the loop's thread. Then asyncio closes `items`.
+            if close is not None and self._can_wait():
                 self.run(close())
 
     @contextmanager
     def enter(self, manager: AbstractAsyncContextManager[Result]) -> Iterator[Result]:
         """Enter an asynchronous context manager, and leave it in the same task."""
+        if not self._can_wait():
+            raise self._cannot_wait_error()
         entered: Future[Result] = Future()
         leave = asyncio.Event()
 
@@ -145,9 +157,10 @@ class EventLoop:
             if not entered.done():
                 holding.cancel()
             else:
-                while not holding.done():
+                while not holding.done() and self._can_wait():
                     wait((holding,), _WAIT_S)
-        holding.result()
+        if holding.done():
+            holding.result()
 
     def stop(self) -> None:
         """Cancel what runs in the loop, and end the thread."""

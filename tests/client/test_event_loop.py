@@ -1,10 +1,14 @@
-"""The event loop of the synchronous client outlasts Ctrl-C at any moment."""
+"""The event loop of the synchronous client outlasts Ctrl-C, and never waits for itself."""
 
+import asyncio
 import gc
 import itertools
 import sys
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
+from contextlib import nullcontext
 from types import FrameType
+
+import pytest
 
 from prism_client.sync import event_loop
 
@@ -46,3 +50,25 @@ def test_the_loop_works_after_an_interrupt_at_each_point_of_a_call() -> None:
     finally:
         gc.enable()
     assert point > 3
+
+
+def test_the_thread_of_the_loop_never_waits_for_the_loop() -> None:
+    closed = asyncio.Event()
+
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            yield 1
+        finally:
+            closed.set()
+
+    garbage = [event_loop.iterate(numbers()), event_loop.enter(nullcontext())]
+    next(garbage[0])
+    garbage[1].__enter__()
+
+    async def in_loop() -> None:
+        garbage.clear()
+        await closed.wait()
+        with pytest.raises(RuntimeError, match="cannot call Prism"):
+            event_loop.run(_Answer())
+
+    event_loop.current().submit(in_loop()).result(60)
