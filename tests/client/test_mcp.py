@@ -1,12 +1,19 @@
-"""The MCP server says in one line which argument is wrong, so that a model can correct it."""
+"""The messages, pages and file edits of the MCP tools."""
+
+from collections.abc import AsyncIterator
 
 import pytest
 from mcp.server.mcpserver.exceptions import ToolError
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import Usage
+from prism_client.aio.connection import Connection
+from prism_client.config import ClientConfig
 from prism_client.integrations.mcp import create_server, expose_at_gateway
-from prism_client.integrations.mcp.output import Page, describe
+from prism_client.integrations.mcp.output import PAGE_BYTES, Page, describe
 from prism_client.integrations.mcp.server import MCPServer
+from prism_client.integrations.mcp.tools import Tools
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.fixture(scope="module")
@@ -45,3 +52,37 @@ def test_an_answer_has_the_usage_only_if_it_is_notable() -> None:
     killed = Usage(0.1, 2**26, 0, 1)
     assert describe(Page(exit_code=1, usage=small), "ex-1") == "[exit status 1]"
     assert "1 killed for lack of memory]" in describe(Page(exit_code=1, usage=killed), "ex-1")
+
+
+@pytest.fixture
+async def tools(fake: FakePrism, config: ClientConfig) -> AsyncIterator[Tools]:
+    fake.put("box")
+    connection = Connection(config)
+    yield Tools(lambda: connection, expose_at_gateway)
+    await connection.close()
+
+
+async def test_lines_are_numbered_as_by_grep(fake: FakePrism, tools: Tools) -> None:
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=b"a\fb\rc\nd\r\n")]
+    assert await tools.read_file("box", "/a", first_line=2) == "d\r\n"
+
+
+async def test_an_edit_does_not_give_a_file_the_mode_of_its_link(
+    fake: FakePrism, tools: Tools
+) -> None:
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=b"a")]
+    fake.StatFile = lambda _: pb.FileInfo(mode=0o777)
+    fake.WriteFile = None
+    await tools.edit_file("box", "/link", "a", "b")
+    assert [each.mode for each in fake.requests("WriteFile")] == [0]
+
+
+async def test_the_next_page_starts_after_dropped_output(fake: FakePrism, tools: Tools) -> None:
+    fake.AttachExec = lambda *_: [
+        pb.ExecResponse(started={"exec_id": "ex-1"}),
+        pb.ExecResponse(output={"sequence": 500 + PAGE_BYTES, "data": b"x" * PAGE_BYTES}),
+        pb.ExecResponse(exit={}),
+    ]
+    page = await tools.read_output("box", "ex-1", wait_seconds=60)
+    assert page.startswith("[500 bytes of older output")
+    assert page.endswith(f"start={500 + PAGE_BYTES}]")

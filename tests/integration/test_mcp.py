@@ -52,6 +52,8 @@ async def work(client: Client) -> None:
     # Commands and their output.
     assert await model.use("run_code", code="print(6 * 7)") == "42\n[exit status 0]"
     assert await model.use("run_command", command="echo no >&2; exit 3") == "no\n[exit status 3]"
+    reads_input = await model.use("run_code", code="cat\necho end", language="bash")
+    assert reads_input == "end\n[exit status 0]"
     bash = "set -o pipefail; source /dev/null && [[ a ]] && (exit 4) | true"
     assert (await model.use("run_command", command=bash)).endswith("[exit status 4]")
     await model.use("run_command", command="cd /tmp; A=1", session="two")

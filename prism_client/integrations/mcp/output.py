@@ -16,6 +16,8 @@ PAGE_BYTES: Final = 16 * 1024
 _BEGINNING_BYTES: Final = 4 * 1024
 #: A command that used less CPU time gets no usage in its response, to save tokens.
 _NOTABLE_CPU_S: Final = 1.0
+#: Even stored output needs time to arrive. Without this wait, a poll would never return any.
+_WAIT_S_MIN: Final = 0.5
 
 
 @dataclass(slots=True)
@@ -27,6 +29,7 @@ class Page:
         end: The end of the output, if bytes were left out after `beginning`.
         start: Position of the first byte in the whole output.
         omitted: Bytes that were left out.
+        missed: Bytes after `start` that the node no longer stores.
         exit_code: Exit status; None if the command still runs, or has more output.
         reason: Why the command failed, such as OUT_OF_MEMORY; often empty.
         usage: The sandbox's resource usage during the command, once the command has ended.
@@ -36,6 +39,7 @@ class Page:
     end: bytes = b""
     start: int = 0
     omitted: int = 0
+    missed: int = 0
     exit_code: int | None = None
     reason: str = ""
     usage: Usage | None = None
@@ -43,12 +47,12 @@ class Page:
     @property
     def next_start(self) -> int:
         """Position of the output that follows."""
-        return self.start + len(self.beginning) + self.omitted + len(self.end)
+        return self.middle + self.omitted + len(self.end)
 
     @property
     def middle(self) -> int:
         """Position of the first byte that was left out."""
-        return self.start + len(self.beginning)
+        return self.start + self.missed + len(self.beginning)
 
 
 async def read_page(process: AsyncExec, start: int, seconds: float) -> Page:
@@ -60,8 +64,9 @@ async def read_page(process: AsyncExec, start: int, seconds: float) -> Page:
         seconds: How long to wait for a full page.
     """
     page = Page(start=start)
-    with anyio.move_on_after(seconds):
+    with anyio.move_on_after(max(seconds, _WAIT_S_MIN)):
         async for output in process:
+            page.missed = process._stream.missed_bytes
             page.beginning += output.data
             if len(page.beginning) >= PAGE_BYTES:
                 page.beginning = page.beginning[:PAGE_BYTES]
@@ -86,7 +91,7 @@ async def read_summary(process: AsyncExec, seconds: float) -> Page:
             _add(page, output.data)
         await _finish(process, page)
     if not page.omitted:
-        page.beginning = page.beginning + page.end
+        page.beginning += page.end
         page.end = b""
     return page
 
@@ -121,6 +126,8 @@ def _whole_characters(data: bytes) -> bytes:
 def describe(page: Page, command_id: str) -> str:
     """Return a page as text, with a last line that says how to continue."""
     parts = [page.beginning.decode(errors="replace")]
+    if page.missed:
+        parts.insert(0, f"[{page.missed:,} bytes of older output are no longer stored]\n")
     if page.omitted:
         parts.append(
             f"\n[{page.omitted:,} bytes are left out here; read them with read_output, "

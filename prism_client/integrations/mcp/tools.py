@@ -1,8 +1,9 @@
 """The tools that a model gets: sandboxes, commands, files and ports."""
 
+import io
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import PurePosixPath
 from typing import Annotated, Final, Literal
 
@@ -12,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import files_pb2
 from pydantic import Field
 
-from prism_client import AsyncExec, AsyncSandbox, NotFoundError, SandboxRestoredError
+from prism_client import AsyncExec, AsyncSandbox, NotFoundError, PrismError, SandboxRestoredError
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
@@ -54,11 +55,12 @@ _IMAGE_TYPES: Final = {
 }
 #: Programs, with their options for code from standard input and from an argument.
 _INTERPRETERS: Final = {
-    "python": ("python3", "-", "-c"),
-    "javascript": ("node", "-", "-e"),
-    "bash": ("bash", "-s", "-c"),
-    "ruby": ("ruby", "-", "-e"),
-    "perl": ("perl", "-", "-e"),
+    "python": ("python3", ["-"], "-c"),
+    "javascript": ("node", ["-"], "-e"),
+    # With `bash -s`, a command that reads its input would consume the rest of the code.
+    "bash": ("bash", ["-c", 'eval "$(cat)"'], "-c"),
+    "ruby": ("ruby", ["-"], "-e"),
+    "perl": ("perl", ["-"], "-e"),
 }
 
 SandboxName = Annotated[str, Field(description="Name from create_sandbox")]
@@ -210,7 +212,8 @@ class Tools:
         """
         target = await self._find(sandbox)
         process = await target.start_exec(command, session=session, cwd=directory)
-        return await _report(process, wait_seconds)
+        async with _killed_when_cancelled(process):
+            return describe(await read_summary(process, wait_seconds), process.id)
 
     async def run_code(
         self,
@@ -226,18 +229,20 @@ class Tools:
         """
         program, from_input, from_argument = _INTERPRETERS[language]
         process = await (await self._find(sandbox)).start_exec(
-            [program, from_input],
+            [program, *from_input],
             cpu_time=cpu_seconds or None,
             stdin=True,
             listed_argv=[program, from_argument, code[:_LISTED_CODE_MAX]],
         )
-        try:
-            await process.write(code)
-            await process.close_stdin()
-        except BaseException:
-            await complete(process.kill)
-            raise
-        return await _report(process, wait_seconds)
+        async with _killed_when_cancelled(process):
+            try:
+                await process.write(code)
+                await process.close_stdin()
+            except PrismError as error:
+                # If the command has ended, its output says why.
+                if error.reason != "COMMAND_ENDED":
+                    raise
+            return describe(await read_summary(process, wait_seconds), process.id)
 
     async def read_output(
         self,
@@ -276,7 +281,7 @@ class Tools:
         image_type = _IMAGE_TYPES.get(PurePosixPath(path).suffix.lower())
         if image_type:
             return Image(data=data, format=image_type)
-        lines = _decode(data, path).splitlines(keepends=True)
+        lines = _split_lines(_decode(data, path))
         text, next_line = _take_lines(lines, first_line)
         if next_line <= len(lines):
             text += f"\n[{len(lines)} lines in total; go on with first_line={next_line}]"
@@ -303,8 +308,7 @@ class Tools:
             raise ToolError(
                 f"the old text occurs {count} times in {path}; it must occur exactly once"
             )
-        mode = (await target.files.stat(path)).mode
-        await target.files.write(path, text.replace(old, new), mode=mode)
+        await target.files.write(path, text.replace(old, new))
         return f"Changed {path}."
 
     async def list_files(self, sandbox: SandboxName, path: FilePath = ".") -> str:
@@ -328,7 +332,7 @@ class Tools:
         path: FilePath = ".",
         files: Annotated[str, Field(description='Names of the files, such as "*.py"')] = "*",
     ) -> str:
-        """Search the text files below a directory, and return the lines that match."""
+        """Search the text files below a directory, and return up to 20 matching lines of each."""
         argv = ["grep", "-rnIE", f"-m{_MATCHES_PER_FILE_MAX}", f"--include={files}"]
         target = await self._find(sandbox)
         process = await target.start_exec([*argv, "-e", pattern, "--", path])
@@ -337,7 +341,7 @@ class Tools:
         if page.exit_code is None:
             await process.kill()
             text = page.beginning.decode(errors="replace")
-            return f"{text}\n[There are more matches. Search in fewer files, or for a longer text.]"
+            return f"{text}\n[The search is incomplete. Use fewer files, or a longer pattern.]"
         if page.reason == "NOT_FOUND":
             raise ToolError("the image has no grep; install it, or use another image")
         return page.beginning.decode(errors="replace") or "No line matches."
@@ -381,13 +385,7 @@ async def _read_patch(connection: Connection, sandbox_id: str, path: str) -> lis
     request = files_pb2.ReadChangesRequest(
         sandbox=sandbox_id, path=path, format=files_pb2.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES
     )
-    return (await read_patch(connection, request, _FILE_BYTES_MAX)).splitlines(keepends=True)
-
-
-async def _report(process: AsyncExec, seconds: float) -> str:
-    """Return the output of a new command. If the caller gives up, the command is killed."""
-    async with _killed_when_cancelled(process):
-        return describe(await read_summary(process, seconds), process.id)
+    return _split_lines(await read_patch(connection, request, _FILE_BYTES_MAX))
 
 
 @asynccontextmanager
@@ -395,9 +393,10 @@ async def _killed_when_cancelled(process: AsyncExec) -> AsyncIterator[None]:
     try:
         yield
     except SandboxRestoredError:
-        raise  # the command is gone, and an error of the kill would replace the report
+        raise  # the command is gone
     except BaseException:
-        await complete(process.kill)
+        with suppress(PrismError):  # it would replace the cancellation or the first error
+            await complete(process.kill)
         raise
     finally:
         process.disconnect()
@@ -411,6 +410,11 @@ def _decode(data: bytes, path: str) -> str:
         raise ToolError(
             f"{path} is not a text file ({len(data):,} bytes); use run_command for it"
         ) from None
+
+
+def _split_lines(text: str) -> list[str]:
+    """Split a text as grep does. `str.splitlines` also splits at form feeds and the like."""
+    return io.StringIO(text).readlines()
 
 
 def _take_lines(lines: list[str], first: int) -> tuple[str, int]:
