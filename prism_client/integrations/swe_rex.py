@@ -1,6 +1,7 @@
 """A deployment for SWE-ReX: its server runs in a Prism sandbox.
 
 import asyncio
+from prism_contract.threads import run_in_thread
 from prism_client.integrations.swe_rex import PrismDeployment
 from swerex.runtime.abstract import BashAction, CreateBashSessionRequest
 
@@ -18,9 +19,12 @@ import asyncio
 import atexit
 import logging
 import shlex
+import shutil
 import sys
+import tempfile
 import uuid
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any, Final, Literal
 
 import aiohttp
@@ -29,7 +33,12 @@ from swerex import PACKAGE_NAME, REMOTE_EXECUTABLE_NAME
 from swerex.deployment.abstract import AbstractDeployment
 from swerex.deployment.hooks.abstract import CombinedDeploymentHook, DeploymentHook
 from swerex.exceptions import DeploymentNotStartedError, SwerexException
-from swerex.runtime.abstract import IsAliveResponse, _ExceptionTransfer
+from swerex.runtime.abstract import (
+    IsAliveResponse,
+    UploadRequest,
+    UploadResponse,
+    _ExceptionTransfer,
+)
 from swerex.runtime.remote import RemoteRuntime
 from swerex.utils.log import get_logger
 from swerex.utils.wait import _wait_until_alive
@@ -39,6 +48,7 @@ from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
 from prism_client.integrations.faults import FaultLatch
+from prism_contract.threads import run_in_thread
 
 #: The server of SWE-ReX listens on this port inside the sandbox.
 _PORT: Final = 8000
@@ -103,14 +113,29 @@ class _Runtime(RemoteRuntime):
         url = f"{self._api_url}/is_alive"
         limit = aiohttp.ClientTimeout(total=self._get_timeout(timeout))
         try:
-            async with aiohttp.request("GET", url, headers=self._headers, timeout=limit) as answer:
-                await self._handle_response_errors(answer)
-                return IsAliveResponse(**await answer.json())
+            return IsAliveResponse(**await self._send("GET", url, timeout=limit))
         except Exception as error:  # noqa: BLE001 - the server chooses the class
             return IsAliveResponse(is_alive=False, message=f"{url}: {error!r}")
 
+    async def upload(self, request: UploadRequest) -> UploadResponse:
+        """Copy a file or a directory into the sandbox. The inherited method follows redirects."""
+        with ExitStack() as stack:
+            form = await run_in_thread(_upload_form, request, stack)
+            return UploadResponse(**await self._post("upload", data=form))
+
+    async def _send(self, method: str, url: str, **options: Any) -> Any:
+        """Return the JSON of a response. A redirect could lead into this machine's network."""
+        headers = self._headers | {"X-Request-ID": str(uuid.uuid4())}
+        async with aiohttp.request(
+            method, url, headers=headers, allow_redirects=False, **options
+        ) as response:
+            if "Location" in response.headers:
+                raise SwerexException("the server has answered with a redirect")
+            await self._handle_response_errors(response)
+            return await response.json()
+
     async def _handle_response_errors(self, response: aiohttp.ClientResponse) -> None:
-        """Check the size of a response. SWE-ReX calls this before it reads the body."""
+        """Check the size of a response before its body is read, and then its status."""
         is_encoded = any(it in response.headers for it in ("Content-Encoding", "Transfer-Encoding"))
         if is_encoded or response.content_length is None:
             raise SwerexException("the response of the server has an unknown size")
@@ -129,16 +154,33 @@ class _Runtime(RemoteRuntime):
             exc_transfer.class_path = "swerex.exceptions.SwerexException"
         super()._handle_transfer_exception(exc_transfer)
 
-    async def _request(self, *arguments: Any, **options: Any) -> Any:
+    async def _request(self, endpoint: str, payload: BaseModel | None, output_class: Any) -> Any:
+        body = None if payload is None else payload.model_dump()
+        return output_class(**await self._post(endpoint, json=body))
+
+    async def _post(self, endpoint: str, **options: Any) -> Any:
         self._faults.check()
         try:
-            return await super()._request(*arguments, **options)
+            return await self._send("POST", f"{self._api_url}/{endpoint}", **options)
         except (aiohttp.ClientError, asyncio.TimeoutError):
             # A broken connection has no reason, but the error of a file call has one.
             with suppress(PrismError), self._faults.guard():
-                await asyncio.to_thread(self._sandbox.files.exists, "/")
+                await run_in_thread(self._sandbox.files.exists, "/")
             self._faults.check()
             raise
+
+
+def _upload_form(request: UploadRequest, stack: ExitStack) -> aiohttp.FormData:
+    """Return the body of an upload, whose file `stack` closes. A directory becomes a zip file."""
+    path = Path(request.source_path).resolve()
+    if is_directory := path.is_dir():
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        path = Path(shutil.make_archive(f"{folder}/upload", "zip", path))
+    elif not path.is_file():
+        raise ValueError(f"{path} is not a file or directory")
+    form = aiohttp.FormData({"target_path": request.target_path, "unzip": str(is_directory)})
+    form.add_field("file", stack.enter_context(path.open("rb")), filename=path.name)
+    return form
 
 
 class PrismDeployment(AbstractDeployment):
@@ -201,7 +243,7 @@ class PrismDeployment(AbstractDeployment):
         """
         response = await self.runtime.is_alive(timeout=timeout)
         if not response.is_alive:
-            await asyncio.to_thread(self._check_server)
+            await run_in_thread(self._check_server)
         return response
 
     async def start(self) -> None:
@@ -217,7 +259,7 @@ class PrismDeployment(AbstractDeployment):
             return
         token = str(uuid.uuid4())
         try:
-            address = await asyncio.to_thread(self._start_server, token)
+            address = await run_in_thread(self._start_server, token)
             self._runtime = _Runtime(
                 self.sandbox,
                 self._config.response_limit,
@@ -241,11 +283,13 @@ class PrismDeployment(AbstractDeployment):
         """Close the sessions, and delete the sandbox."""
         runtime = self._runtime
         self._runtime = None
-        if runtime is not None:
-            with suppress(Exception):  # the sandbox may be gone
-                await runtime.close()
-        await asyncio.to_thread(self._cleanup.close)
-        self._sandbox = None
+        try:
+            if runtime is not None:
+                with suppress(Exception):  # the sandbox may be gone
+                    await runtime.close()
+        finally:
+            self._sandbox = None
+            await run_in_thread(self._cleanup.close)
 
     def _start_server(self, token: str) -> str:
         """Start the server in a new sandbox, and return the address on this machine."""

@@ -43,7 +43,7 @@ async def deployment(tmp_path: Path) -> AsyncIterator[PrismDeployment]:
     await deployment.stop()
 
 
-async def test_responses_have_a_limit(deployment: PrismDeployment) -> None:
+async def test_responses_have_a_limit_and_cannot_redirect(deployment: PrismDeployment) -> None:
     packed = gzip.compress(ALIVE)
     runtime = deployment.runtime
     for data, message in {
@@ -51,6 +51,7 @@ async def test_responses_have_a_limit(deployment: PrismDeployment) -> None:
         response(b"", f"Content-Length: {64 * 2**20 + 1}"): "raise response_limit",
         response(b"", "Transfer-Encoding: chunked"): "unknown",
         response(b"", "Connection: close"): "unknown",
+        response(b"", "Content-Length: 0", "Location: http://127.0.0.1:1", status=307): "redirect",
     }.items():
         deployment.sandbox.files.write("/response", data)
         with pytest.raises(SwerexException, match=message):
