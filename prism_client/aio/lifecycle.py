@@ -1,5 +1,6 @@
 """Creates, finds and deletes one sandbox. A sandbox that fails to start is deleted."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -51,8 +52,12 @@ async def start_sandbox(
     connection: Connection,
     request: pb.CreateSandboxRequest,
     timeout_s: float = START_TIMEOUT_S,
+    on_create: Callable[[str], None] = lambda _: None,
 ) -> tuple[Connection, pb.Sandbox]:
-    """Create a sandbox as `create_sandbox` does, from a finished request."""
+    """Create a sandbox as `create_sandbox` does, from a finished request.
+
+    `on_create` gets the id of the sandbox before the wait for its start.
+    """
     sandbox = pb.Sandbox()
     deadline = Deadline(timeout_s)
     try:
@@ -61,6 +66,7 @@ async def start_sandbox(
             request,
             timeout_s if request.wait_for_quota else None,
         )
+        on_create(sandbox.id)
         if request.wait_for_quota:
             timeout_s = deadline.left_s
         return connection, await wait_until(

@@ -122,7 +122,7 @@ def _closing_brace(text: str, start: int) -> int:
         if text[position] == "{":
             depth += 1
         elif text[position] == "}":
-            depth = depth - 1
+            depth -= 1
             last = position
             if not depth:
                 break

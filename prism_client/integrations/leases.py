@@ -1,18 +1,24 @@
 """Leases for sandboxes, so that they do not outlive this process, even if it is killed."""
 
+import asyncio
 import logging
-import threading
-import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Final
 
-from prism_client import Prism, PrismError
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client import PrismError
+from prism_client.aio.connection import Connection
+from prism_client.aio.options import new_request_id, positive_duration
+from prism_client.sync import event_loop
 
 #: Length of a lease: the cluster deletes a sandbox after this time, unless this process renews the
 #: lease.
 LEASE_S: Final = 900.0
 #: How long sandboxes are kept if the user wants to inspect them afterwards.
 KEPT_S: Final = 24 * 3600.0
-#: Time between two renewals of all leases of this process.
+#: Time between two renewals of a lease.
 _RENEWAL_S: Final = 120.0
 
 _log = logging.getLogger(__name__)
@@ -22,56 +28,48 @@ class Leases:
     """Renews the leases (TTLs) of sandboxes as long as this process runs.
 
     Create the sandboxes with `ttl=LEASE_S`. If the process is killed, or its machine is lost, the
-    leases expire, and the cluster deletes the sandboxes. A thread renews the leases, so that they
-    do not depend on an event loop that may be busy.
+    leases expire, and the cluster deletes the sandboxes. Each lease has its own task, so a slow
+    renewal delays no other. The tasks run in the SDK's thread, as the caller's loop may be busy.
+
+    Args:
+        connect: Returns the connection for the renewals. It is called in the SDK's thread.
+        interval_s: Time between two renewals of a lease.
     """
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._sandboxes: set[str] = set()
-        self._is_running = False
+    def __init__(
+        self, connect: Callable[[], Connection] = Connection.shared, interval_s: float = _RENEWAL_S
+    ) -> None:
+        self._connect = connect
+        self._interval_s = interval_s
+        self._renewals: dict[str, Future[None]] = {}
 
-    def add(self, sandbox: str) -> None:
-        """Renew the lease of a sandbox from now on.
+    def add(self, sandbox_id: str) -> None:
+        """Renew the lease of a sandbox from now on."""
+        if sandbox_id not in self._renewals:
+            self._renewals[sandbox_id] = event_loop.current().submit(self._renew(sandbox_id))
 
-        Args:
-            sandbox: The sandbox's id.
-        """
-        with self._lock:
-            self._sandboxes.add(sandbox)
-            if not self._is_running:
-                self._is_running = True
-                threading.Thread(target=self._run, name="prism-leases", daemon=True).start()
-
-    def remove(self, sandbox: str) -> None:
+    def remove(self, sandbox_id: str) -> None:
         """Stop renewing a lease, because the sandbox was deleted or gets another TTL."""
-        with self._lock:
-            self._sandboxes.discard(sandbox)
+        if (renewal := self._renewals.pop(sandbox_id, None)) is not None:
+            renewal.cancel()
 
     def clear(self) -> list[str]:
         """Stop renewing all leases, and return the ids of the sandboxes."""
-        with self._lock:
-            sandboxes = sorted(self._sandboxes)
-            self._sandboxes = set()
-        return sandboxes
+        sandbox_ids = sorted(self._renewals)
+        for each in sandbox_ids:
+            self.remove(each)
+        return sandbox_ids
 
-    def _run(self) -> None:
-        with Prism() as prism:
-            while True:
-                time.sleep(_RENEWAL_S)
-                with self._lock:
-                    sandboxes = sorted(self._sandboxes)
-                    if not sandboxes:
-                        self._is_running = False
-                        return
-                for sandbox in sandboxes:
-                    self._renew(prism, sandbox)
-
-    def _renew(self, prism: Prism, sandbox: str) -> None:
-        if sandbox not in self._sandboxes:
-            return
-        try:
-            prism.connect(sandbox).update(ttl=LEASE_S)
-        except PrismError as error:
-            # The next renewal comes long before the lease expires.
-            _log.info("The lease of sandbox %s was not renewed: %s", sandbox, error)
+    async def _renew(self, sandbox_id: str) -> None:
+        ttl = positive_duration("ttl", LEASE_S)
+        while True:
+            await asyncio.sleep(self._interval_s)
+            # `Sandbox.update` would first wait until the sandbox has started.
+            request = pb.UpdateSandboxRequest(
+                sandbox=sandbox_id, request_id=new_request_id(), ttl=ttl
+            )
+            try:
+                await self._connect().call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+            except PrismError as error:
+                # The next renewal comes long before the lease expires.
+                _log.info("The lease of sandbox %s was not renewed: %s", sandbox_id, error)

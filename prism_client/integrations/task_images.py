@@ -3,8 +3,10 @@
 import asyncio
 import logging
 import os
-from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
+from weakref import WeakValueDictionary
 
 from prism.image.v1 import image_pb2
 from prism.node.v1 import node_pb2
@@ -12,6 +14,7 @@ from prism.node.v1 import node_pb2
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import SandboxOptions
+from prism_client.compose.model import Project
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import PAGE_SIZE_MAX
 
@@ -19,8 +22,9 @@ from prism_contract.limits import PAGE_SIZE_MAX
 INTERNET: Final[SandboxOptions] = {"allow": ["0.0.0.0/0", "::/0"], "allow_dns": ["*"]}
 
 _log = logging.getLogger(__name__)
-#: Tasks with the same image wait until the first one has built it.
-_locks: Final = defaultdict[str, asyncio.Lock](asyncio.Lock)
+#: Tasks with the same image wait until the first one has built it. A lock works in only one event
+#: loop, and each evaluation of a program can have its own loop.
+_locks: Final = WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock]()
 #: Images that this program has built.
 _built: Final[set[str]] = set()
 
@@ -52,7 +56,7 @@ async def ensure_image(
         PrismError: The build failed.
     """
     connection = Connection.shared()
-    async with _locks[image]:
+    async with _locks.setdefault((asyncio.get_running_loop(), image), asyncio.Lock()):
         # Check again even after a build: the node with the only copy may have been lost.
         if (use_earlier or image in _built) and await _exists(connection, image):
             return False
@@ -75,6 +79,17 @@ async def ensure_image(
         return True
 
 
+def with_built_images(project: Project, images: Mapping[str, str]) -> Project:
+    """Return a project without builds. `images` has the result of each build, by service name."""
+    # A service can use the image that another one builds.
+    tags = {each.image: images[each.name] for each in project.services if each.build}
+    services = [
+        replace(each, build=None, image=images.get(each.name, tags.get(each.image, each.image)))
+        for each in project.services
+    ]
+    return replace(project, services=tuple(services))
+
+
 async def _exists(connection: Connection, image: str) -> bool:
     try:
         request = image_pb2.GetImageRequest(image=image)
@@ -87,5 +102,6 @@ async def _exists(connection: Connection, image: str) -> bool:
 async def _have_internet(connection: Connection) -> bool:
     """Return whether sandboxes on any node can connect to other machines."""
     request = node_pb2.ListNodesRequest(page_size=PAGE_SIZE_MAX)
-    page = await connection.call(lambda stubs: stubs.nodes.ListNodes, request)
-    return any(node.state == node_pb2.NODE_STATE_READY and node.egress.ready for node in page.nodes)
+    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, request)
+    nodes = [node async for page in pages for node in page.nodes]
+    return any(node.state == node_pb2.NODE_STATE_READY and node.egress.ready for node in nodes)

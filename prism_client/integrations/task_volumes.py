@@ -35,7 +35,7 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
     for service in project.services:
         volumes = service.options.get("volumes", {})
         for name in volumes:
-            if name.startswith(f"{project.name}-"):
+            if name not in project.shared_volumes:
                 names.setdefault(name, f"{prefix}-{len(names) + 1}")
         renamed = {names.get(name, name): path for name, path in volumes.items()}
         options = {**service.options, "volumes": renamed} if renamed else service.options

@@ -43,10 +43,11 @@ from prism_client.integrations.harbor.networks import MAIN, follows_policy, netw
 from prism_client.integrations.harbor.plugin import note_sandbox
 from prism_client.integrations.harbor.transfers import TRANSFER_PATTERN, check_unpacked_size
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
-from prism_client.integrations.task_images import ensure_image
+from prism_client.integrations.task_images import ensure_image, with_built_images
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
 from prism_contract.downloads import parse_downloads
 from prism_contract.limits import DISK_BYTES_DEFAULT
+from prism_contract.threads import run_in_thread
 
 #: Harbor's sizes of memory and storage are in this unit.
 _MIB: Final = 1 << 20
@@ -106,6 +107,10 @@ class PrismOptions(EnvironmentOptions):
         except PrismError as error:
             raise ValueError(error.message.removeprefix("history: ")) from None
         return retention
+
+
+def _to_label(text: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._-]", "-", text)[:63].strip("._-")
 
 
 def _read_modes(root: Path) -> list[tuple[str, int, str]]:
@@ -215,7 +220,7 @@ class PrismEnvironment(BaseEnvironment):
         self._is_start_unfinished = True
         self._faults.raise_earlier()
         try:
-            project = await asyncio.to_thread(self._read_project, force_build)
+            project = await run_in_thread(self._read_project, force_build)
             for warning in project.warnings:
                 self.logger.info("%s", warning)
             project = await self._build_images(project, force_build)
@@ -277,7 +282,7 @@ class PrismEnvironment(BaseEnvironment):
     async def _build_images(self, project: Project, force_build: bool) -> Project:
         """Return a project in which all images exist. They are built at the same time."""
         images: dict[str, str] = {}
-        root = await asyncio.to_thread(self.environment_dir.resolve)
+        root = await run_in_thread(self.environment_dir.resolve)
 
         async def build(service: str, definition: Build) -> None:
             images[service] = await self._build(definition, root, force_build)
@@ -286,13 +291,7 @@ class PrismEnvironment(BaseEnvironment):
             await run_all(build(each.name, each.build) for each in project.services if each.build)
         except PrismError as error:
             raise SandboxBuildFailedError(error.message) from error
-        # A service can use the image that another one builds.
-        tags = {each.image: images[each.name] for each in project.services if each.build}
-        services = [
-            replace(each, build=None, image=images.get(each.name, tags.get(each.image, each.image)))
-            for each in project.services
-        ]
-        return replace(project, services=tuple(services))
+        return with_built_images(project, images)
 
     async def _build(self, build: Build, root: Path, force_build: bool) -> str:
         """Return the image of a build. All trials with the same files share it."""
@@ -300,7 +299,7 @@ class PrismEnvironment(BaseEnvironment):
         paths = [
             str(each).removeprefix(f"{root}").lstrip("/") for each in (build.directory, dockerfile)
         ]
-        modes = await asyncio.to_thread(_read_modes, root)
+        modes = await run_in_thread(_read_modes, root)
         # An image from an earlier build downloads nothing, so a new recording would lack its files.
         recording = parse_downloads(self.options.downloads).recording
         inputs = [
@@ -406,13 +405,12 @@ class PrismEnvironment(BaseEnvironment):
         return any(each.network_mode != NetworkMode.NO_NETWORK for each in policies)
 
     async def _start_services(self, project: Project) -> None:
-        def register(sandbox: AsyncSandbox) -> None:
-            self._created.append(sandbox.id)
-            _leases.add(sandbox.id)
+        def register(sandbox_id: str) -> None:
+            self._created.append(sandbox_id)
+            _leases.add(sandbox_id)
 
-        trial = self.trial_paths.trial_dir.name[:63].strip("-_.")
-        job = re.sub(r"[^\w.-]", "-", self.trial_paths.trial_dir.parent.name, flags=re.ASCII)
-        labels = {"harbor-trial": trial, "harbor-job": job[:63].strip("-_.")}
+        trial = self.trial_paths.trial_dir
+        labels = {"harbor-trial": _to_label(trial.name), "harbor-job": _to_label(trial.parent.name)}
         self._sandboxes = await start_project(
             Connection.shared(),
             project,
@@ -450,11 +448,17 @@ class PrismEnvironment(BaseEnvironment):
                     raise error
                 await remove_volumes(volumes)
                 return
-            for sandbox in sandboxes.values():
-                await sandbox.update(ttl=KEPT_S)
-                self.logger.info("Kept for a day: prismctl exec -it %s sh", sandbox.name)
+            await asyncio.gather(*map(self._keep, sandboxes.values()))
         except PrismError as error:
             self.logger.warning("The cluster deletes the sandboxes later: %s", error)
+
+    async def _keep(self, sandbox: AsyncSandbox) -> None:
+        try:
+            await sandbox.update(ttl=KEPT_S)
+        except PrismError as error:
+            self.logger.warning("%s is not kept: %s", sandbox.name, error)
+        else:
+            self.logger.info("Kept for a day: prismctl exec -it %s sh", sandbox.name)
 
     async def _log_unrecorded(self, sandboxes: dict[str, AsyncSandbox]) -> None:
         """Log the downloads that the recording lacks. Otherwise a replay just scores 0."""
@@ -586,7 +590,7 @@ class PrismEnvironment(BaseEnvironment):
         os.makedirs(os.path.dirname(resolve_local(target_path)), exist_ok=True)
         await self._download(service, source_path, target_path)
         if Path(target_path).match(TRANSFER_PATTERN):
-            await asyncio.to_thread(check_unpacked_size, Path(target_path), self.options.copy_limit)
+            await run_in_thread(check_unpacked_size, Path(target_path), self.options.copy_limit)
 
     async def service_download_dir(
         self, source_dir: str, target_dir: Path | str, *, service: str | None = None

@@ -4,7 +4,6 @@ import hashlib
 import logging
 import os
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,13 +12,22 @@ from inspect_ai.util import ComposeConfig, is_compose_yaml, is_dockerfile
 
 from prism_client.compose.model import Build, ComposeError, Project, Service
 from prism_client.compose.reader import parse_project, read_project
-from prism_client.integrations.task_images import ensure_image
+from prism_client.integrations.task_images import ensure_image, with_built_images
 
 logger = logging.getLogger(__name__)
 
 _METADATA: Final = "SAMPLE_METADATA_"
 #: Service options that also apply to the service's build sandboxes.
-_BUILD_OPTIONS: Final = ("allow", "allow_dns", "cpu", "memory", "disk", "node_selector", "runtime")
+_BUILD_OPTIONS: Final = (
+    "allow",
+    "allow_dns",
+    "downloads",
+    "cpu",
+    "memory",
+    "disk",
+    "node_selector",
+    "runtime",
+)
 
 
 def uses_metadata(config: Any) -> bool:
@@ -72,11 +80,12 @@ async def build_images(project: Project) -> Project:
     Raises:
         PrismError: A build failed.
     """
-    services = []
+    images: dict[str, str] = {}
     for service in project.services:
         if (build := service.build) is not None:
             arguments = sorted(build.args.items())
-            inputs = repr((build.directory.resolve(), build.dockerfile, build.target, arguments))
+            source = (build.directory.resolve(), build.dockerfile, build.target)
+            inputs = repr((*source, arguments, service.options.get("downloads")))
             digest = hashlib.sha256(inputs.encode()).hexdigest()[:24]
             image = f"localhost/inspect/{digest}:latest"
             options: Any = {
@@ -89,9 +98,8 @@ async def build_images(project: Project) -> Project:
                 options,
                 use_earlier=False,
             )
-            service = replace(service, image=image, build=None)
-        services.append(service)
-    return replace(project, services=tuple(services))
+            images[service.name] = image
+    return with_built_images(project, images)
 
 
 def _single_service_project(image: str, build: Build | None = None) -> Project:

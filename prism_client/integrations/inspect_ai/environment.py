@@ -138,9 +138,9 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         created: list[str] = []
         faults = FaultLatch()
 
-        def register(sandbox: AsyncSandbox) -> None:
-            created.append(sandbox.id)
-            _leases.add(sandbox.id)
+        def register(sandbox_id: str) -> None:
+            created.append(sandbox_id)
+            _leases.add(sandbox_id)
 
         environments: dict[str, SandboxEnvironment] = {}
         name = f"inspect-{uuid.uuid4().hex[:12]}"
@@ -161,11 +161,11 @@ class PrismSandboxEnvironment(SandboxEnvironment):
                     sandbox, service, await _find_working_dir(sandbox, service), faults, volumes
                 )
         except BaseException:
+            for sandbox_id in created:
+                _leases.remove(sandbox_id)
             with anyio.CancelScope(shield=True):
                 await cls.sample_cleanup(task_name, config, environments, True)
                 await remove_volumes(volumes)
-            for sandbox_id in created:
-                _leases.remove(sandbox_id)
             raise
         note_sandbox(task_name, sandboxes[default], faults)
         return environments
@@ -184,14 +184,18 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             ClusterFaultError: The sample has had a fault. A tool or a scorer may have ignored it.
         """
         own = [each for each in environments.values() if isinstance(each, cls)]
+
+        async def release() -> None:
+            await asyncio.gather(*(each._delete() for each in own))
+            await remove_volumes({name for each in own for name in each._volumes})
+
         try:
             if own and not interrupted:
                 # The model reaches other services over the network, so no call notices their loss.
                 await asyncio.gather(*(each._probe() for each in own[1:]))
                 own[0]._faults.check()
         finally:
-            await complete(lambda: asyncio.gather(*(each._delete() for each in own)))
-            await remove_volumes({name for each in own for name in each._volumes})
+            await complete(release)
 
     async def _probe(self) -> None:
         with suppress(PrismError), self._faults.guard():
@@ -246,7 +250,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             ]
             for each in chosen:
                 if each.state not in ("DELETING", "DELETED"):
-                    await (await prism.connect(each.id)).delete()
+                    await prism.delete_many([each])
                     print(f"Prism: deleted {each.name}")
         await remove_volumes(volumes)
 

@@ -68,8 +68,12 @@ _WRITE_SCRIPT: Final = """
 mkdir -p -- "${1%/*}/" && cat > "$1"
 """
 _READ_SCRIPT: Final = '[ -f "$1" ] && exec head -c "$2" "$1"'
-#: The messages of tar for a file that a running program changes. The archive is still complete.
-_HARMLESS_TAR_ERRORS: Final = ("file changed as we read it", "File removed before we read it")
+#: The messages of tar about the files of running programs. The archive is still complete.
+_HARMLESS_TAR_ERRORS: Final = (
+    "file changed as we read it",
+    "File removed before we read it",
+    "socket ignored",
+)
 #: Limit for the archive of a workspace on this machine's disk. It can have installed packages.
 _WORKSPACE_BYTES_MAX: Final = 4 * DOWNLOAD_LIMIT_BYTES
 
@@ -415,6 +419,9 @@ class PrismSandboxSession(BaseSandboxSession):
                 else:
                     errors = (errors + output.data)[-_ERRORS_BYTES:]
             result = await process.wait()
+        if result.is_truncated:
+            context = {"detail": "a part of the archive was lost, because it was read too slowly"}
+            raise WorkspaceArchiveReadError(path=Path(self._root), context=context)
         if result.exit_code and not _is_harmless(result.exit_code, errors):
             raise WorkspaceArchiveReadError(path=Path(self._root), context=_details(errors))
 
@@ -522,4 +529,6 @@ def _details(stderr: bytes) -> dict[str, object]:
 
 def _is_harmless(exit_code: int, tar_errors: bytes) -> bool:
     lines = tar_errors.decode(errors="replace").splitlines()
+    if len(tar_errors) == _ERRORS_BYTES and len(lines) > 1:
+        del lines[0]  # its beginning was cut off
     return exit_code == 1 and all(line.endswith(_HARMLESS_TAR_ERRORS) for line in lines)

@@ -47,7 +47,7 @@ class PrismExecutor(RemotePythonExecutor):
         sandbox: The sandbox to use. Its image needs python3. Default: a new one, with the system
             directories of its node.
         code_timeout: Time after which the code of a step is interrupted: seconds, or text such as
-            "5m".
+            "5m". 0: never.
 
     Raises:
         ExecError: pip cannot install the packages.
@@ -146,7 +146,8 @@ class PrismExecutor(RemotePythonExecutor):
             self._session = None
             if not isinstance(error, SessionEndedError):
                 raise
-            message = f"{error}\nAll variables are lost. The next code runs in a new process."
+            logs = truncate_content(str(error), _OUTPUT_CHARACTERS_MAX)
+            message = f"{logs}\nAll variables are lost. The next code runs in a new process."
             raise AgentError(message, self.logger) from None
         logs = truncate_content(written, _OUTPUT_CHARACTERS_MAX)
         if result.get("error") == self.FINAL_ANSWER_EXCEPTION:
@@ -156,5 +157,6 @@ class PrismExecutor(RemotePythonExecutor):
             raise AgentError(f"{logs}\n{result['traceback']}".strip(), self.logger)
         output = result.get("text")
         if result.get("image"):
-            output = PIL.Image.open(BytesIO(base64.b64decode(result["image"])))
+            # The sandbox chooses the bytes. For EPS, Pillow would run Ghostscript on this machine.
+            output = PIL.Image.open(BytesIO(base64.b64decode(result["image"])), formats=["PNG"])
         return CodeOutput(output=output, logs=logs, is_final_answer=False)

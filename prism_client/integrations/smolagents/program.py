@@ -49,7 +49,8 @@ class Interpreter:
         last = tree.body[-1] if tree.body else None
         if isinstance(last, ast.Expr):
             tree.body.pop()
-        exec(compile(tree, name, "exec"), self._module.__dict__)  # noqa: S102
+        # The code must not inherit this module's `from __future__ import annotations`.
+        exec(compile(tree, name, "exec", dont_inherit=True), self._module.__dict__)  # noqa: S102
         if isinstance(last, ast.Expr):
             expression = compile(ast.Expression(last.value), name, "eval")
             return eval(expression, self._module.__dict__)  # noqa: S307

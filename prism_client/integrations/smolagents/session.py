@@ -47,7 +47,7 @@ class PythonSession:
 
         Args:
             code: The code.
-            timeout: Seconds after which the code is interrupted.
+            timeout: Seconds after which the code is interrupted. 0: never.
 
         Raises:
             SessionEndedError: The process has ended, or the result is too large.
@@ -56,7 +56,7 @@ class PythonSession:
         notes: list[str] = []
 
         def stop_late_code() -> None:
-            if ended.wait(timeout):
+            if ended.wait(timeout or None):
                 return
             notes.append(f"The code was stopped, because it took longer than {timeout:g} seconds.")
             with suppress(PrismError):  # the process may have ended
@@ -72,7 +72,8 @@ class PythonSession:
             raise SessionEndedError("\n".join([error.message, *notes])) from None
         except BaseException:
             # Otherwise a later call would get the result of this one.
-            self._process.kill()
+            with suppress(PrismError):  # it would replace Ctrl-C or the first error
+                self._process.kill()
             raise
         finally:
             ended.set()
