@@ -72,7 +72,8 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         cwd=HOME if has_e2b_user else "/",
         # Run as root, as in E2B, so that code can install packages.
         user="root" if has_e2b_user else "",
-        # Its variables are lost with a node, and only the loss of a helper is not reported.
+        # A recovery loses the interpreter's variables. The client must learn that, but a recovery
+        # does not report lost helper commands.
         helper=sandbox.spec.on_node_loss != pb.ON_NODE_LOSS_RESTORE,
     )
     stream = ExecStream(connection, sandbox_id, command)

@@ -17,24 +17,43 @@ import sys
 import tempfile
 import textwrap
 import traceback
+import types
 
 #: Marks the end of an execution in stdout and stderr. It must be equal to MARK in server.py.
 MARK = b"\0prism-end\0"
-SHELL_LINE = re.compile(r"^([ \t]*)!(.*)$", re.MULTILINE)
-#: Runs a cell of shell code. The arguments are the file with the variables, functions and directory
-#: of the last cell, the code, and environment variables that only this cell has. `source` prints an
-#: error for each variable that only bash itself can set. The file is replaced in one step, because
-#: a shell that is slow after an interruption is killed.
+SHELL_LINE = re.compile(r"^([ \t]*)!(.*)$")
+#: Runs a cell of shell code. The arguments are the state file, with the variables, functions and
+#: directory of the last cell, and environment variables that only this cell has. The code is in a
+#: file, because an argument is limited to 128 KiB. `source` prints an error for each variable that
+#: only bash itself can set. The state file is replaced atomically, because a shell that is slow
+#: after an interruption is killed.
 SHELL = r"""
 source "$0" 2>/dev/null
-__code=$1; shift
 __own=("${@%%=*}")
 for __each; do export "$__each"; done
 trap 'unset "${__own[@]}"
 { declare -p; declare -f; printf "cd %q\n" "$PWD"; } >"$0.$$" && command -p mv -f "$0.$$" "$0"' EXIT
 shift $#
-eval "$__code"
+eval "$(<"$0.code")"
 """
+
+
+def parse_cell(code, name):
+    """Return the syntax tree of a cell. A statement that begins with "!" is a shell command."""
+    # `dedent` also changes blank lines in strings, so use it only for indented cells.
+    if not re.search(r"^\S", code, re.MULTILINE):
+        code = textwrap.dedent(code)
+    lines = code.split("\n")
+    while True:
+        try:
+            return compile("\n".join(lines), name, "exec", ast.PyCF_ONLY_AST)
+        except SyntaxError as error:
+            # Only the parser can tell a command from a line of a string.
+            index = min(error.lineno or 1, len(lines)) - 1
+            found = SHELL_LINE.match(lines[index].rstrip("\r"))
+            if not found:
+                raise
+            lines[index] = f"{found[1]}__shell__({found[2]!r})"
 
 
 class PythonRunner:
@@ -43,11 +62,11 @@ class PythonRunner:
     def __init__(self, send):
         self.send = send
         self.count = 0
-        self.variables = {
-            "__name__": "__main__",
-            "__builtins__": __builtins__,
-            "__shell__": lambda command: subprocess.run(command, shell=True) and None,
-        }
+        # `pickle` and `multiprocessing` look up the classes and functions of cells in this module.
+        sys.modules["__main__"] = types.ModuleType("__main__")
+        self.variables = vars(sys.modules["__main__"])
+        self.variables["__builtins__"] = __builtins__
+        self.variables["__shell__"] = lambda command: subprocess.run(command, shell=True) and None
 
     def run(self, code, environment):
         """Run code. The value of a last expression is the result."""
@@ -65,11 +84,9 @@ class PythonRunner:
         """Run code in this environment."""
         self.count += 1
         name = f"<cell {self.count}>"
-        # As in a notebook, a line that begins with "!" is a shell command.
-        code = SHELL_LINE.sub(r"\1__shell__(r'''\2 ''')", textwrap.dedent(code))
         linecache.cache[name] = (len(code), None, code.splitlines(True), name)
         try:
-            tree = compile(code, name, "exec", ast.PyCF_ONLY_AST)
+            tree = parse_cell(code, name)
             last = None
             if tree.body and isinstance(tree.body[-1], ast.Expr):
                 last = ast.Expression(tree.body.pop().value)
@@ -102,7 +119,10 @@ class BashRunner:
         """Run code with bash."""
         self.count += 1
         assignments = ["{}={}".format(*pair) for pair in environment.items()]
-        command = ["bash", "-c", SHELL, self.state, code, *assignments]
+        os.makedirs(os.path.dirname(self.state), exist_ok=True)  # a cell may have emptied /tmp
+        with open(f"{self.state}.code", "w", encoding="utf-8") as file:
+            file.write(code)
+        command = ["bash", "-c", SHELL, self.state, *assignments]
         status = subprocess.call(command, stdin=subprocess.DEVNULL)
         if status:
             value = f"exit status {status}"
@@ -135,6 +155,8 @@ def run_context(language, request_pipe, result_pipe):
     for pipe in (requests, results):
         os.set_inheritable(pipe.fileno(), False)
     sys.stdout.reconfigure(line_buffering=True)
+    # The marks must reach the server even if a cell redirects its output.
+    outputs = (os.dup(1), os.dup(2))
 
     def send(message):
         json.dump(message, results, default=str)
@@ -166,7 +188,7 @@ def run_context(language, request_pipe, result_pipe):
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
-        for descriptor in (1, 2):
+        for descriptor in outputs:
             os.write(descriptor, MARK)
         send({"type": "number_of_executions", "execution_count": runner.count})
 

@@ -95,7 +95,8 @@ class Context:
     @staticmethod
     def read_results(pipe, events):
         """Pass on the results of the process, and its end."""
-        with pipe:
+        # A signal can cut off a line.
+        with pipe, contextlib.suppress(ValueError):
             for line in pipe:
                 events.put(json.loads(line))
         events.put({"type": "ended"})
@@ -142,7 +143,9 @@ class Context:
                 try:
                     event = self.events.get(timeout=CLIENT_CHECK_S)
                 except queue.Empty:
-                    if not is_connected():
+                    if self.process.poll() is not None:  # a forked child keeps the pipes open
+                        self.events.put({"type": "ended"})
+                    elif not is_connected():
                         self.interrupt()
                     elif time.monotonic() > sent_s + KEEPALIVE_S:
                         yield {"type": "keepalive"}
@@ -166,6 +169,13 @@ class Context:
         """Interrupt the code that the process runs."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGINT)
+
+    def restart(self):
+        """Replace the process. A running execution ends with an error."""
+        self.stop()
+        with self.lock:
+            if self.process.poll() is not None:
+                self.start()
 
     def stop(self):
         """End the process."""
@@ -248,8 +258,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 self.answer(200, [self.describe(each) for each in CONTEXTS.list()])
             elif self.command == "POST" and parts[0] == "contexts" and parts[2:] == ["restart"]:
                 context = CONTEXTS.all[parts[1]]
-                context.stop()
-                context.start()
+                context.restart()
                 self.answer(200, self.describe(context))
             elif self.command == "DELETE" and parts[0] == "contexts" and len(parts) == 2:
                 CONTEXTS.all.pop(parts[1]).stop()

@@ -4,6 +4,7 @@ import ast
 import http.client
 import http.server
 import importlib
+import io
 import json
 import queue
 import sys
@@ -141,3 +142,51 @@ def test_silent_code_keeps_its_connection(
         (tmp_path / "done").touch()
     assert kinds[0] == "keepalive"
     assert kinds[-1] == "number_of_executions"
+
+
+@pytest.fixture
+def python(tmp_path: Path) -> Iterator[Cells]:
+    context = server.Context("python", str(tmp_path))
+    yield Cells(context)
+    context.stop()
+
+
+def test_cells_of_python_run_as_in_a_notebook(python: Cells) -> None:
+    text = "\n![a](b)\n \n"
+    assert python.print(f'x = """{text}"""\n!echo a\\\'\nprint(x)') == f"a'\n{text}\n"
+    assert python.print("  if (1\n    != 2):\n    !echo a\n    !echo b") == "a\nb\n"
+    assert python.run("!echo a\n1 +")[0]["name"] == "SyntaxError"
+
+
+def test_cells_can_pickle_their_classes(python: Cells) -> None:
+    assert python.run("import pickle\nclass A: pass\ndata = pickle.dumps(A())") == []
+
+
+def test_cells_can_redirect_their_output(python: Cells) -> None:
+    assert python.run("import os; x = os.dup2(os.open(os.devnull, os.O_WRONLY), 1)") == []
+
+
+def test_cells_of_bash_can_be_large(bash: Cells) -> None:
+    assert bash.print(f"x={'a' * 200_000}; echo ${{#x}}") == "200000\n"
+
+
+def test_cells_end_with_their_process_although_its_child_runs(python: Cells) -> None:
+    code = "import os, signal; os._exit(1) if os.fork() else signal.pause()"
+    *_, last = python.context.run(code, {}, lambda: True)
+    assert last["name"] == "Ended"
+
+
+def test_cells_end_at_a_restart(python: Cells) -> None:
+    events = python.context.run("import signal; print(); signal.pause()", {}, lambda: True)
+    next(events)
+    restart = threading.Thread(target=python.context.restart)
+    restart.start()
+    assert list(events)[-1]["name"] == "Ended"
+    restart.join()
+    assert python.print("print(1)") == "1\n"
+
+
+def test_a_truncated_result_ends_its_context() -> None:
+    events: queue.Queue[Event] = queue.Queue()
+    server.Context.read_results(io.StringIO('{"type": "res'), events)
+    assert events.get_nowait() == {"type": "ended"}
