@@ -203,7 +203,9 @@ class Builds:
         try:
             await records.claim(connection, record)
             build.status = "building"
-            await records.write_state(connection, record, build.to_state())
+            # A claimed build must run, because no retry can claim it again.
+            with suppress(PrismError):
+                await records.write_state(connection, record, build.to_state())
         except BaseException:
             del self._running[record.id]
             raise
@@ -226,9 +228,7 @@ class Builds:
                             await records.renew(connection, record)
                             renewed_s = time.monotonic()
                     await asyncio.wait((running,), timeout=_UPDATE_INTERVAL_S)
-            with suppress(PrismError):
-                await records.write_state(connection, record, build.to_state())
-                await records.renew(connection, record, records.KEPT_AFTER_S)
+            await _record_result(connection, record, build)
         finally:
             del self._running[record.id]
 
@@ -252,6 +252,20 @@ class Builds:
             # A process that was killed has not deleted its sandboxes.
             if not build.is_complete:
                 await complete(lambda: _remove_sandboxes(connection, build.id))
+
+
+async def _record_result(connection: Connection, record: pb.Sandbox, build: Build) -> None:
+    """Write the final state of a build. Retry until other gateways count the build as failed."""
+    deadline_s = time.monotonic() + _SILENCE_MAX_S
+    while time.monotonic() < deadline_s:
+        try:
+            with suppress(NotFoundError):
+                await records.write_state(connection, record, build.to_state())
+                await records.renew(connection, record, records.KEPT_AFTER_S)
+        except PrismError:
+            await asyncio.sleep(_UPDATE_INTERVAL_S)
+        else:
+            return
 
 
 async def _remove_sandboxes(connection: Connection, build_id: str) -> None:

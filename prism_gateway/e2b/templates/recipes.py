@@ -49,7 +49,7 @@ set -- $source
 [ -e "$1" ] || [ -L "$1" ] || { echo "$source: no such file" >&2; exit 1; }
 chown -hR "$owner" "$@"
 [ -z "$mode" ] || chmod -R "$mode" "$@"
-make() { [ -d "$1/" ] || { make "${1%/*}"; mkdir "$1"; chown "$owner" "$1"; }; }
+make() { [ -d "$1/" ] || { make "${1%/*}"; mkdir -p "$1"; chown "$owner" "$1"; }; }
 for each do
     if [ -d "$each" ] && [ ! -L "$each" ]; then
         make "${target%/}"
@@ -202,6 +202,10 @@ class _Writer:
             )
         if source.startswith("/") or ".." in source.split("/"):
             raise InvalidArgumentError(f"COPY: {shorten(source)} is outside of the build's files")
+        if "**" in source.split("/"):
+            # The shell has no recursive wildcard. The archive contains only the matching files, so
+            # copy the whole directory before the first wildcard.
+            source = re.split(r"[*?\[{]", source)[0].rpartition("/")[0]
         self.files.add(files_hash)
         directory = f"{_UPLOADS}/{files_hash}"
         self.add(step, "ADD", json.dumps([files_hash, f"{directory}/"]))

@@ -70,7 +70,7 @@ async def create_record(
     }
     _, record = await start_sandbox(connection, make_request(image, options))
     await write_state(connection, record, state)
-    # The node takes calls before the control plane knows of the start. Other gateways ask there.
+    # The node accepts calls before the control plane shows READY, which `find_record` needs.
     return await wait_until(connection, record, READY)
 
 

@@ -173,7 +173,7 @@ class Templates:
     async def _find_base(
         self, connection: Connection, fields: Mapping[str, Any]
     ) -> tuple[str, str]:
-        """Return the image from which a template starts, and the directory that it keeps."""
+        """Return the image from which a template starts, and the inherited working directory."""
         image = get_text(fields, "fromImage")
         template = get_text(fields, "fromTemplate")
         if bool(image) == bool(template):
@@ -301,7 +301,9 @@ def _get_tags(fields: Mapping[str, Any]) -> list[str]:
     tags = get_list(fields, "tags")
     if len(tags) > _TAGS_MAX:
         raise InvalidArgumentError(f"tags: use a list with up to {_TAGS_MAX} names", field="tags")
-    return tags
+    if "" in tags:
+        raise InvalidArgumentError("tags: a tag must not be empty", field="tags")
+    return list(dict.fromkeys(tags))
 
 
 def _get_sizes(fields: Mapping[str, Any]) -> Details:

@@ -5,8 +5,8 @@ for each line of the build's output.
 """
 
 import asyncio
-import concurrent.futures.thread  # noqa: F401 - too late when asyncio does it
-import encodings.idna  # noqa: F401 - too late when a socket does it
+import concurrent.futures.thread  # noqa: F401 - may be unreadable after `_restrict`
+import encodings.idna  # noqa: F401 - may be unreadable after `_restrict`
 import os
 import re
 import resource
@@ -21,6 +21,7 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError
 from prism_contract.numerals import parse_integer
+from prism_daemon_base.confinement.files import code_paths, restrict_paths
 from prism_daemon_base.process import drop_privileges, end_with_parent, forbid_core_files
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.catalog import copy_image
@@ -43,6 +44,19 @@ LINES_MAX: Final = 10_000
 _OOM_SCORE: Final = "1000"
 #: The gateway's requests get CPU time before builds.
 _NICENESS: Final = 10
+#: The files that libraries read to resolve host names and to verify certificates.
+_NETWORK_FILES: Final = (
+    "/dev/urandom",
+    "/etc/gai.conf",
+    "/etc/host.conf",
+    "/etc/hosts",
+    "/etc/nsswitch.conf",
+    "/etc/pki/ca-trust",
+    "/etc/resolv.conf",
+    "/etc/ssl/cert.pem",
+    "/etc/ssl/certs",
+    "/usr/share/ca-certificates",
+)
 #: Matches the builder's output about Dockerfile instructions, which clients do not know.
 _INSTRUCTION: Final = re.compile(r"\[[0-9]+/[0-9]+\] (cached: )?.*  \(line ([0-9]{1,9})\)")
 _DURATION: Final = re.compile(r"\[[0-9]+/[0-9]+\] (took|failed after|keeping the files) .*")
@@ -108,6 +122,8 @@ def _restrict(gateway: int) -> None:
     os.nice(_NICENESS)
     Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
     drop_privileges()
+    # Without root, this process keeps the gateway's user, who owns the log file and the token.
+    restrict_paths([*code_paths(), *_NETWORK_FILES], [os.curdir])
     end_with_parent(gateway)
 
 

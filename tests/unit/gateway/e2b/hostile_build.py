@@ -4,6 +4,8 @@ import asyncio
 import json
 import os
 import resource
+import socket
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,15 @@ from prism_gateway.e2b.templates import worker
 def _find_rights() -> dict[str, Any]:
     lines = Path("/proc/self/status").read_text().splitlines()
     status = dict(line.split(":", 1) for line in lines)
+    try:
+        tempfile.TemporaryFile(dir="/tmp").close()
+    except PermissionError:
+        is_confined = True
+    else:
+        is_confined = False
+    socket.getaddrinfo("localhost", 80)
     return {
+        "is_confined": is_confined,
         "environment": dict(os.environ),
         "users": status["Uid"].split(),
         "no_new_privileges": status["NoNewPrivs"].strip(),

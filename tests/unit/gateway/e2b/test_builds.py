@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -20,7 +21,7 @@ from prism_gateway.e2b.templates.builds import Build, Builds
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
 from prism_gateway.e2b.templates.worker import Output
-from prism_gateway.e2b.templates.workers import Message
+from prism_gateway.e2b.templates.workers import Message, Workers
 from prism_gateway.responses import RefusedError
 
 
@@ -108,3 +109,33 @@ async def test_an_upload_that_grows_does_not_fill_the_disk_of_the_gateway(
     with pytest.raises(RefusedError, match="too large"):
         await records.fetch_uploads(connection, [pb.Sandbox()], ["hash"], tmp_path)
     assert (tmp_path / "hash").stat().st_size <= 10_000
+
+
+@pytest.mark.parametrize("status", ["building", "ready"])
+async def test_a_build_survives_a_failed_write_of_its_record(
+    status: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failures = {status}
+    is_recorded = asyncio.Event()
+
+    async def write_state(_connection: Any, _record: Any, state: bytes) -> None:
+        written = json.loads(state)["status"]
+        if written in failures:
+            failures.clear()
+            raise PrismError("the node does not answer")
+        if written == "ready":
+            is_recorded.set()
+
+    build = Build("a", ("a",), Details())
+    run = AsyncMock(side_effect=lambda *_: build.receive(Message(is_ready=True)))
+    monkeypatch.setattr(Workers, "run", run)
+    monkeypatch.setattr("prism_gateway.e2b.templates.builds._UPDATE_INTERVAL_S", 0.001)
+    monkeypatch.setattr(records, "write_state", write_state)
+    for name in ("find_record", "claim", "renew"):
+        monkeypatch.setattr(records, name, AsyncMock(return_value=pb.Sandbox()))
+    builds = Builds("base", 4)
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(builds.run())
+        await tasks.create_task(builds.start(Mock(), build, make_recipe("a:1", {}, Details()), {}))
+        await is_recorded.wait()
+        running.cancel()

@@ -1,12 +1,13 @@
-"""Templates of which some images are on nodes that do not answer."""
+"""The tags of templates, also if their images are on nodes that do not answer."""
 
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.image.v1 import image_pb2
 
-from prism_gateway.e2b.templates import catalog
+from prism_contract.errors import InvalidArgumentError
+from prism_gateway.e2b.templates import catalog, service
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.responses import RefusedError
 
@@ -32,3 +33,12 @@ async def test_a_lost_build_stops_only_the_removal_of_its_template(
         await find(connection, "app", needs_all=True)
     with pytest.raises(RefusedError, match="lost:1' answers"):
         await find(connection, "lost")
+
+
+async def test_an_empty_tag_is_not_the_default_tag(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "route", lambda *pair: pair)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "read_fields", AsyncMock(return_value={"name": "a", "tags": [""]}))
+    routes: Any = service.Templates(lambda _: AsyncMock(), Mock(), Mock(), Mock()).routes()
+    with pytest.raises(InvalidArgumentError, match="empty"):
+        await dict(routes)["DELETE /templates/tags"](Mock())

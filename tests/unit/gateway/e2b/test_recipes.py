@@ -62,6 +62,8 @@ def test_invalid_steps_are_refused(step: dict[str, Any], message: str) -> None:
         ("a.txt", "b.txt", ["b.txt"]),
         ("a.txt", "new/", ["new/a.txt"]),
         ("folder", "new", ["new/.hidden", "new/inner/c.txt"]),
+        ("folder", "new/.", ["new/.hidden", "new/inner/c.txt"]),
+        ("**/*", "new", ["new/a.txt", "new/folder/.hidden", "new/folder/inner/c.txt"]),
         ("folder/*", "new", ["new/c.txt"]),
         ("*", "new", ["new/.hidden", "new/a.txt", "new/inner/c.txt"]),
     ],

@@ -14,6 +14,7 @@ import pytest
 from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 from prism_contract.rpc import tls
+from prism_daemon_base.confinement.files import landlock_version
 from prism_daemon_base.process import NOBODY
 from prism_gateway.e2b.templates import workers as workers_module
 from prism_gateway.e2b.templates.labels import Details
@@ -58,6 +59,7 @@ async def test_build_has_no_rights_and_no_secrets() -> None:
     assert found["no_new_privileges"] == "1"
     assert "0" not in found["users"]
     assert found["files"] == ["Dockerfile"]
+    assert found["is_confined"] or not landlock_version()
 
 
 @pytest.mark.parametrize("has_file", [True, False])
