@@ -1,14 +1,26 @@
 """Streams the contents of files to and from sandboxes."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import RequestStream
+from prism_contract.errors import NotFoundError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_gateway.responses import Receive, Send, send_stream
+
+
+@contextmanager
+def ignore_missing_file() -> Iterator[None]:
+    """Suppress the error for a missing file, but not the error for a missing sandbox."""
+    try:
+        yield
+    except NotFoundError as error:
+        if error.reason != "FILE_NOT_FOUND":
+            raise
 
 
 async def write_file(

@@ -3,7 +3,6 @@
 import base64
 import binascii
 import posixpath
-import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +10,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_user
+from prism_contract.numerals import is_integer
 from prism_gateway.e2b.users import HOME, USER
 
 _HOMES: Final = {"": "/root", "root": "/root", USER: HOME}
@@ -25,7 +25,7 @@ class SandboxCall:
     Attributes:
         connection: The connection to the cluster.
         sandbox: Id of the sandbox.
-        user: Name of the user; empty means the image's user.
+        user: Name or id of the user, with an optional `:group`; empty means the image's user.
         timeout_s: Limit for the call that the client has set; None means no limit.
         directory: The directory that an empty path refers to; empty means the home directory of the
             user.
@@ -43,16 +43,18 @@ class SandboxCall:
         Raises:
             InvalidArgumentError: The sandbox has no such user.
         """
-        if self.user in _HOMES:
-            return _HOMES[self.user]
+        user = self.user.partition(":")[0]
+        if user in _HOMES:
+            return _HOMES[user]
         files = AsyncFiles(self.connection, self.sandbox)
-        users = (await files.read_bytes("/etc/passwd", limit=_FILE_BYTES_MAX)).decode(
-            errors="replace"
-        )
-        found = re.search(rf"^{re.escape(self.user)}:(?:[^:\n]*:){{4}}([^:\n]*):", users, re.M)
-        if found is None:
-            raise InvalidArgumentError(f"the sandbox has no user {shorten(self.user)}")
-        return found[1] or "/"
+        accounts = await files.read_bytes("/etc/passwd", limit=_FILE_BYTES_MAX)
+        for line in accounts.decode(errors="replace").split("\n"):
+            match line.split(":"):
+                case [name, _, user_id, _, _, home, *_] if user in (name, user_id):
+                    return home or "/"
+        if is_integer(user):  # an id needs no account
+            return "/"
+        raise InvalidArgumentError(f"the sandbox has no user {shorten(user)}")
 
     async def resolve(self, path: str) -> str:
         """Return an absolute path without "..", and without a slash at its end.
@@ -62,7 +64,7 @@ class SandboxCall:
         """
         path = path or self.directory
         if not path.startswith("/"):
-            path = posixpath.join(await self.home(), path.removeprefix("~").removeprefix("/"))
+            path = posixpath.join(await self.home(), f"{path}/".removeprefix("~/").lstrip("/"))
         return posixpath.normpath(path)
 
 

@@ -27,6 +27,7 @@ from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import with_keepalive
 from prism_gateway.e2b.envd.owners import make_directories
 from prism_gateway.e2b.fields import format_time, get_flag, get_text
+from prism_gateway.e2b.file_streams import ignore_missing_file
 
 #: Metadata of a file are its extended attributes `user.e2b.KEY`.
 METADATA: Final = "e2b."
@@ -77,7 +78,9 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
         if len(entries) + len(stack) > _ENTRIES_MAX or size > _ENTRIES_BYTES_MAX:
             raise WrongStateError(f"{path} has too many entries; use a lower depth")
         if levels_left and entry.type == pb.FILE_TYPE_DIRECTORY:
-            stack += [(each, levels_left - 1) for each in reversed(await _list(call, entry.path))]
+            with ignore_missing_file():
+                children = await _list(call, entry.path)
+                stack += [(each, levels_left - 1) for each in reversed(children)]
     described = []
     for entry in entries:
         described.append(await _describe(call, entry))
@@ -99,7 +102,7 @@ async def make_directory(call: SandboxCall, request: _Message) -> _Message:
     """
     path = await call.resolve(get_text(request, "path"))
     with suppress(NotFoundError):
-        if (await _stat(call, path)).type != pb.FILE_TYPE_DIRECTORY:
+        if (await _follow_links(call, await _stat(call, path))).type != pb.FILE_TYPE_DIRECTORY:
             raise InvalidArgumentError(f"{path} exists, and is not a directory", field="path")
         raise AlreadyExistsError(f"{path} exists already")
     return {"entry": await _describe(call, await make_directories(call, path))}
@@ -119,11 +122,8 @@ async def remove(call: SandboxCall, request: _Message) -> _Message:
     """Remove a file, or a directory with everything in it. A missing path is not an error."""
     path = await call.resolve(get_text(request, "path"))
     removal = pb.RemoveFileRequest(sandbox=call.sandbox, path=path, recursive=True)
-    try:
+    with ignore_missing_file():
         await call.connection.call(lambda stubs: stubs.sandboxes.RemoveFile, removal)
-    except NotFoundError as error:
-        if error.reason != "FILE_NOT_FOUND":
-            raise
     return {}
 
 
@@ -162,6 +162,8 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
 def _translate(event: FileEvent, directory: str) -> list[tuple[str, str]]:
     """Return the names and types of E2B's events for a change."""
     name = posixpath.relpath(event.path, directory)
+    if event.type == "overflow":  # E2B has no type for lost events
+        return [(".", "EVENT_TYPE_WRITE")]
     if event.type == "moved":
         old_name = posixpath.relpath(event.old_path, directory)
         return [(old_name, "EVENT_TYPE_RENAME"), (name, "EVENT_TYPE_CREATE")]

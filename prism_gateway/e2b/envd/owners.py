@@ -15,9 +15,12 @@ from prism_contract.numerals import is_integer
 from prism_gateway.e2b.envd.call import SandboxCall
 
 _DENIED: Final = "FILE_EACCES"
-#: Creates the directory $1 with its parents, for the owner $0.
+#: Creates the directory $1 with its parents, for the owner $0. With -p, `mkdir` succeeds if a
+#: concurrent upload has just created the same parent.
 _MAKE_DIRECTORY_SCRIPT: Final = """\
-make() { [ -d "$1" ] || { make "$(dirname -- "$1")" && mkdir -- "$1" && chown -h -- "$0" "$1"; }; }
+make() {
+    [ -d "$1" ] || { make "$(dirname -- "$1")" && mkdir -p -- "$1" && chown -h -- "$0" "$1"; }
+}
 make "$1"
 """
 
@@ -66,8 +69,10 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
     # The parent is a symbolic link to a directory.
     if directory.type != pb.FILE_TYPE_DIRECTORY:
         return False
-    if directory.owner == call.user or not directory.mode & stat.S_IWOTH:
-        return directory.owner == call.user
+    if directory.owner == call.user:
+        return bool(directory.mode & stat.S_IWUSR)
+    if not directory.mode & stat.S_IWOTH:
+        return False
     if not directory.mode & stat.S_ISVTX:
         return True
     # In directories such as /tmp, users replace only their own files.

@@ -32,6 +32,13 @@ _SIGNATURES_AT_ONCE: Final = 200
 _SLEEP_FACTOR: Final = 4
 #: Size of the cache that maps URLs to sandboxes. Clients read a file in several parts.
 _CACHE_SIZE: Final = 1000
+#: A request can wake a paused, saved or stopped sandbox.
+_STATES: Final = (
+    pb.SANDBOX_STATE_READY,
+    pb.SANDBOX_STATE_PAUSED,
+    pb.SANDBOX_STATE_SAVED,
+    pb.SANDBOX_STATE_STOPPED,
+)
 
 
 class UrlSearch:
@@ -76,10 +83,11 @@ class UrlSearch:
         asked_s = time.monotonic()
         self._waiting[client] += 1
         try:
-            found = await self._search(url)
+            found, listed_s = await self._search(url)
             # The sandbox may be newer than the cached list.
-            if not found and await self._list(asked_s):
-                found = await self._search(url)
+            if not found and listed_s < asked_s:
+                await self._list(asked_s)
+                found, _ = await self._search(url)
         finally:
             self._waiting[client] -= 1
             if not self._waiting[client]:
@@ -91,25 +99,24 @@ class UrlSearch:
             self._cache.popitem(last=False)
         return found
 
-    async def _list(self, after_s: float) -> bool:
-        """Refresh the list of sandboxes. Return False if it is already newer than a given time."""
-        if self._listed_s >= after_s:
-            return False
+    async def _list(self, after_s: float) -> None:
+        """Refresh the list of sandboxes, unless it is already newer than a given time."""
         async with self._list_lock:
             if self._listed_s < after_s:
                 await asyncio.sleep(self._listed_s + _LIST_INTERVAL_S - time.monotonic())
                 request = pb.ListSandboxesRequest(label_selector=CREATED_BY_E2B, all_projects=True)
-                request.states.append(pb.SANDBOX_STATE_READY)
+                request.states.extend(_STATES)
                 began_s = time.monotonic()
                 found, _ = await list_everywhere(self._cluster.own, request)
                 found.sort(key=lambda each: each.create_time.ToNanoseconds(), reverse=True)
                 self._sandboxes = [(each.project, each.id, public_id(each)) for each in found]
                 self._listed_s = began_s
-        return True
 
-    async def _search(self, url: SignedUrl) -> str:
+    async def _search(self, url: SignedUrl) -> tuple[str, float]:
+        """Return the public id, or an empty string, and the time of the list that was searched."""
         async with self._search_lock:
-            return await self._try_all(url)
+            listed_s = self._listed_s
+            return await self._try_all(url), listed_s
 
     async def _try_all(self, url: SignedUrl) -> str:
         keys = await self._settings.keys.by_project()

@@ -132,6 +132,7 @@ class _Watcher:
                         self.events.add(message["filesystem"])
                         self._changed.set()
                     if time.monotonic() - self.used_at_s > _IDLE_TIMEOUT_S:
+                        self.error = NotFoundError("the watch was idle for too long; watch again")
                         return
         except PrismError as error:
             if self._started.done():

@@ -2,7 +2,7 @@
 
 import posixpath
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotF
 from prism_contract.names import shorten
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.fields import format_time, get_number, parse_count, read_fields, route
-from prism_gateway.e2b.file_streams import send_file, write_file
+from prism_gateway.e2b.file_streams import ignore_missing_file, send_file, write_file
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
 from prism_gateway.e2b.volumes.names import find_volume, project_of
@@ -61,8 +61,7 @@ class VolumeFile:
 
     async def set_attributes(self, fields: Mapping[str, Any]) -> None:
         """Change the owner, the group and the mode, as far as `fields` has them."""
-        user, group = (get_number(fields, name, 0, _ID_MAX) for name in ("uid", "gid"))
-        mode = get_number(fields, "mode", 0, _MODE_MAX)
+        user, group, mode = _get_attributes(fields)
         commands = []
         if user is not None or group is not None:
             owner = ("" if user is None else str(user)) + ("" if group is None else f":{group}")
@@ -152,12 +151,17 @@ class VolumeContents:
         while waiting:
             path, levels_left = waiting.pop(0)
             listing = pb.ListFilesRequest(sandbox=file.sandbox.id, path=path)
-            listed = await file.connection.call(lambda stubs: stubs.sandboxes.ListFiles, listing)
-            entries += listed.files
+            children: list[pb.FileInfo] = []
+            with nullcontext() if path == file.path else ignore_missing_file():
+                listed = await file.connection.call(
+                    lambda stubs: stubs.sandboxes.ListFiles, listing
+                )
+                children += listed.files
+            entries += children
             if len(entries) > _ENTRIES_MAX:
                 raise RefusedError(400, f"more than {_ENTRIES_MAX} entries; use a lower depth")
             if levels_left > 1:
-                directories = (each for each in listed.files if each.type == pb.FILE_TYPE_DIRECTORY)
+                directories = (each for each in children if each.type == pb.FILE_TYPE_DIRECTORY)
                 waiting += [(each.path, levels_left - 1) for each in directories]
         return JSONResponse([_describe(each) for each in entries])
 
@@ -201,11 +205,19 @@ class _FileResponse(Response):
         await send_file(self._connection, self._reading, receive, send)
 
 
+def _get_attributes(fields: Mapping[str, Any]) -> tuple[int | None, int | None, int | None]:
+    """Validate and return the owner, the group and the mode."""
+    user, group = (get_number(fields, name, 0, _ID_MAX) for name in ("uid", "gid"))
+    return user, group, get_number(fields, "mode", 0, _MODE_MAX)
+
+
 def _get_fields(request: Request) -> dict[str, int]:
     """Return the numbers in the query of a request."""
     names = ("uid", "gid", "mode", "depth")
     numbers = {name: parse_count(request.query_params, name) for name in names}
-    return {name: number for name, number in numbers.items() if number is not None}
+    fields = {name: number for name, number in numbers.items() if number is not None}
+    _get_attributes(fields)  # fail before the request changes a file
+    return fields
 
 
 def _is_forced(request: Request) -> bool:

@@ -32,9 +32,10 @@ class Setup:
         self.sandboxes = [pb.Sandbox(id="sb-1"), pb.Sandbox(id="sb-2", project="evals")]
         self.lists = 0
 
-        async def list_everywhere(*_: Any) -> tuple[list[pb.Sandbox], None]:
+        async def list_everywhere(_: Any, request: Any) -> tuple[list[pb.Sandbox], None]:
             self.lists += 1
-            return list(self.sandboxes), None
+            states = request.states
+            return [each for each in self.sandboxes if not each.state or each.state in states], None
 
         async def by_project() -> dict[str, list[str]]:
             return KEYS
@@ -69,3 +70,22 @@ async def test_anonymous_clients_cause_few_lists_and_leave_room_for_others(
     assert found == "sb-1"
     assert sum(isinstance(each, QueueFullError) for each in results) > 80
     assert setup.lists == 1
+
+
+async def test_a_paused_sandbox_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    setup = Setup(monkeypatch)
+    setup.sandboxes[0].state = pb.SANDBOX_STATE_PAUSED
+    assert await setup.search.find(signed("sb-1", "operator"), "a") == "sb-1"
+
+
+async def test_a_list_that_arrives_during_a_search_is_searched_too(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(signed_urls, "_LIST_INTERVAL_S", 0)
+    monkeypatch.setattr(signed_urls, "_SIGNATURES_AT_ONCE", 1)
+    setup = Setup(monkeypatch)
+    await setup.search.find(signed("sb-1", "operator"), "a")
+    names = ["sb-3", "sb-4"]
+    setup.sandboxes += [pb.Sandbox(id=name) for name in names]
+    searches = (setup.search.find(signed(name, "operator"), "a") for name in names)
+    assert await asyncio.gather(*searches) == names

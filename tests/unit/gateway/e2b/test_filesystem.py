@@ -1,0 +1,91 @@
+"""Paths, directories and watches of sandboxes and volumes."""
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.aio.files import AsyncFiles
+from prism_client.aio.models import FileEvent
+from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
+from prism_gateway.e2b.envd import filesystem, owners, watchers
+from prism_gateway.e2b.envd.call import SandboxCall
+from prism_gateway.e2b.volumes import contents
+
+DIRECTORY = pb.FileInfo(path="/a", type=pb.FILE_TYPE_DIRECTORY, owner="user", mode=0o555)
+
+
+def call_with(*responses: object, user: str = "user") -> SandboxCall:
+    return SandboxCall(Mock(call=AsyncMock(side_effect=responses)), "sb-1", user)
+
+
+@pytest.mark.parametrize(
+    ("user", "path", "expected"),
+    [
+        ("user", "~", "/home/user"),
+        ("user", "~//a", "/home/user/a"),
+        ("user", "~a", "/home/user/~a"),
+        ("app:staff", "", "/app"),
+        ("7", "a", "/app/a"),
+        ("8:8", "a", "/a"),
+    ],
+)
+async def test_relative_paths_begin_in_the_home_directory(
+    user: str, path: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(AsyncFiles, "read_bytes", AsyncMock(return_value=b"app:x:7:8::/app:sh\n"))
+    assert await call_with(user=user).resolve(path) == expected
+
+
+async def test_a_link_to_a_directory_counts_as_an_existing_directory() -> None:
+    link = pb.FileInfo(path="/b", type=pb.FILE_TYPE_SYMLINK, link_target="a")
+    with pytest.raises(AlreadyExistsError):
+        await filesystem.make_directory(call_with(link, DIRECTORY), {"path": "/b"})
+
+
+async def test_only_root_can_write_to_a_read_only_directory() -> None:
+    assert not await owners.may_write(call_with(), "/a/b", DIRECTORY)
+
+
+async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:
+    call = call_with(Mock(files=[DIRECTORY]), NotFoundError("gone", reason="FILE_NOT_FOUND"))
+    listed = await filesystem.list_directory(call, {"path": "/", "depth": 2})
+    assert [each["path"] for each in listed["entries"]] == ["/a"]
+
+
+async def test_a_watch_reports_lost_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = AsyncMock(side_effect=[[], [FileEvent("overflow", "/a", is_directory=True)], None])
+    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock(receive=receive))
+    messages = [each async for each in filesystem.watch(call_with(), {"path": "/a"})]
+    assert messages[1:] == [{"filesystem": {"name": ".", "type": "EVENT_TYPE_WRITE"}}]
+
+
+async def test_a_poll_fails_if_its_watch_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock())
+    monkeypatch.setattr(watchers, "_IDLE_TIMEOUT_S", -1)
+    monkeypatch.setattr(watchers, "_POLL_TIMEOUT_S", 0)
+    watches = watchers.Watchers()
+    created = await watches.create(call_with(), {"path": "/a"})
+    with pytest.raises(NotFoundError, match="watch again"):
+        await watches.fetch(call_with(), created)
+
+
+async def test_an_invalid_mode_leaves_the_file_of_a_volume_unchanged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write = AsyncMock()
+    monkeypatch.setattr(contents, "route", lambda *pair: pair)
+    monkeypatch.setattr(contents, "write_file", write)
+    monkeypatch.setattr(contents, "project_of", Mock())
+    monkeypatch.setattr(contents, "find_volume", AsyncMock())
+    monkeypatch.setattr(contents.host, "open_volume", AsyncMock(return_value=pb.Sandbox()))
+    routes: Any = contents.VolumeContents(Mock(), AsyncMock()).routes()
+    request = Mock(
+        headers={"authorization": "Bearer a"},
+        path_params={"id": "a"},
+        query_params={"path": "a", "force": "true", "mode": "33188"},
+    )
+    with pytest.raises(InvalidArgumentError, match="mode"):
+        await dict(routes)["PUT /volumecontent/{id}/file"](request)
+    write.assert_not_called()
