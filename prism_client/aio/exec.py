@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -26,6 +26,7 @@ _KILL_TIMEOUT_S: Final = 5.0
 _EARLY_KILL_TIMEOUT_S: Final = 1.0
 #: The module `signal` has no SIGKILL on Windows.
 _SIGKILL: Final = 9
+_Stream = Literal["stdout", "stderr"]
 
 
 class AsyncExec(HintsMixin):
@@ -52,9 +53,13 @@ class AsyncExec(HintsMixin):
         self._exit: pb.ExecExit | None = None
         #: Whether the caller knows that the command has ended together with its sandbox.
         self._is_lost = False
-        #: The beginning of a line whose end has not arrived.
+        #: Output that `lines` has received but not yielded, and the stream of its last piece.
         self._line = bytearray()
-        #: So many bytes at the start of `_line` have no line break.
+        self._line_stream: _Stream = "stdout"
+        #: Output that an interrupted `wait` has left for the next reader, and whether it was cut.
+        self._unread: list[Output] = []
+        self._is_unread_truncated = False
+        #: The number of bytes at the start of `_line` that are known to have no line break.
         self._searched = 0
         #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
         self._receiving = asyncio.Lock()
@@ -77,6 +82,7 @@ class AsyncExec(HintsMixin):
 
     async def __aiter__(self) -> AsyncIterator[Output]:
         """Yield the output until the command ends. A later iteration continues where this stops."""
+        self._release_line_buffer()
         with self._reading():
             while (output := await self._receive()) is not None:
                 yield output
@@ -105,11 +111,20 @@ class AsyncExec(HintsMixin):
                 output = await self._receive()
                 if output is not None:
                     self._line += output.data
+                    self._line_stream = output.stream
                     continue
                 if line := self._line:
                     self._line = bytearray()
                     yield line.decode(errors="replace")
                 return
+
+    def _release_line_buffer(self) -> None:
+        """Give the output that `lines` has buffered to the next reader."""
+        # If the lock is held, `lines` may still be waiting for the end of its line.
+        if self._line and not self._receiving.locked():
+            self._unread.insert(0, Output(self._line_stream, bytes(self._line)))
+            self._line.clear()
+            self._searched = 0
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
@@ -125,6 +140,8 @@ class AsyncExec(HintsMixin):
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end."""
         async with self._receiving:
+            if self._unread:
+                return self._unread.pop(0)
             if self._exit is not None:
                 return None
             try:
@@ -142,7 +159,8 @@ class AsyncExec(HintsMixin):
     async def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
         """Wait for the end of the command, and return how it ended.
 
-        The result contains the output that was not already read by iterating.
+        The result contains the output that was not already read by iterating. A cancelled wait
+        leaves its output for the next reader.
 
         Args:
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
@@ -152,8 +170,9 @@ class AsyncExec(HintsMixin):
             SandboxGoneError: The sandbox ended during the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
-        buffers = {"stdout": bytearray(), "stderr": bytearray()}
-        is_truncated = False
+        buffers: dict[_Stream, bytearray] = {"stdout": bytearray(), "stderr": bytearray()}
+        is_truncated = self._is_unread_truncated
+        self._release_line_buffer()
 
         def discard() -> None:
             nonlocal is_truncated
@@ -161,13 +180,18 @@ class AsyncExec(HintsMixin):
             for each in buffers.values():
                 each.clear()
 
-        with collecting(self, discard), self._reading():
-            while (output := await self._receive()) is not None:
-                tail = buffers[output.stream]
-                tail += output.data
-                if len(tail) > output_limit:
-                    del tail[: len(tail) - output_limit]
-                    is_truncated = True
+        try:
+            with collecting(self, discard), self._reading():
+                while (output := await self._receive()) is not None:
+                    tail = buffers[output.stream]
+                    tail += output.data
+                    if len(tail) > output_limit:
+                        del tail[: len(tail) - output_limit]
+                        is_truncated = True
+        except BaseException:
+            self._unread += (Output(name, bytes(data)) for name, data in buffers.items() if data)
+            self._is_unread_truncated = is_truncated
+            raise
         ended = self._exit or pb.ExecExit()
         return Result(
             exit_code=_exit_code(ended),
@@ -207,7 +231,16 @@ class AsyncExec(HintsMixin):
 
         # The node must know that the output is being read before it gets the input.
         with self._reading():
-            _, result = await asyncio.gather(send(), self.wait(output_limit=output_limit))
+            loop = asyncio.get_running_loop()
+            sending = loop.create_task(send())
+            waiting = loop.create_task(self.wait(output_limit=output_limit))
+            try:
+                _, result = await asyncio.gather(sending, waiting)
+            except BaseException:
+                sending.cancel()
+                waiting.cancel()
+                await asyncio.wait((sending, waiting))
+                raise
         return result
 
     async def write(self, data: str | bytes) -> None:
@@ -268,7 +301,9 @@ class AsyncExec(HintsMixin):
                 if await complete(self.kill, after=error) is not None:
                     return
                 # Wait for the exit, so that the command's ports and files are free after the block.
-                await wait_for(self.wait(output_limit=0), _KILL_TIMEOUT_S)
+                # But do not delay an error or a cancellation by attaching again.
+                if error is None or not self._stream.is_interrupted:
+                    await wait_for(self.wait(output_limit=0), _KILL_TIMEOUT_S)
         except (asyncio.TimeoutError, PrismError):
             if error is None:
                 raise

@@ -64,7 +64,8 @@ class Exec(HintsMixin):
     def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
         """Wait for the end of the command, and return how it ended.
 
-        The result contains the output that was not already read by iterating.
+        The result contains the output that was not already read by iterating. A cancelled wait
+        leaves its output for the next reader.
 
         Args:
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.

@@ -4,10 +4,12 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import AsyncExec
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
@@ -110,3 +112,32 @@ async def test_command_that_does_not_start_in_time_is_an_error_and_no_cancellati
     finally:
         is_over.set()
         await connection.close()
+
+
+@pytest.mark.parametrize("reader", ["lines", "wait", "communicate"])
+async def test_a_reader_that_stops_early_leaves_the_other_output(reader: str) -> None:
+    received = asyncio.Queue[object]()
+    received.put_nowait(Mock(stream=pb.OUTPUT_STREAM_STDERR, data=b"a\nb\n"))
+    send_input = AsyncMock(side_effect=ClientError("broken"))
+    stream = Mock(receive=received.get, send_input=send_input, missed_bytes=0)
+    process = AsyncExec(Mock(), "web", stream)
+    if reader == "lines":
+        assert await anext(process.lines()) == "a"
+    elif reader == "wait":
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(process.wait(), 0.001)
+    else:
+        with pytest.raises(ClientError):
+            await process.communicate("input")
+    received.put_nowait(pb.ExecExit())
+    assert (await process.wait()).stderr == ("b\n" if reader == "lines" else "a\nb\n")
+
+
+async def test_a_command_can_be_used_after_a_wait_has_timed_out(connection: Connection) -> None:
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+    for _ in range(2):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(process.wait(), 0.001)
+    assert (await process.communicate("input")).stdout == "input"

@@ -117,6 +117,8 @@ class ExecStream:
         self._on_notice = on_notice
         self._link: Link | None = None
         self._call: RequestStream | None = None
+        #: The last call that gRPC has ended because a `receive` was cancelled.
+        self._interrupted: RequestStream | None = None
         self._request_type: Any = pb.ExecRequest
         self._reconnection = Reconnection(connection, on_notice, on_sandbox=True)
         self._reconnecting = asyncio.Lock()
@@ -139,6 +141,11 @@ class ExecStream:
     def has_started_command(self) -> bool:
         """Whether this stream has sent the command, and did not only attach to it."""
         return self._start is not None
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a `receive` was cancelled, so that the next one must attach again."""
+        return self._call is not None and self._call is self._interrupted
 
     async def open(self) -> None:
         """Start the command, or attach to it. Return when it runs.
@@ -169,9 +176,13 @@ class ExecStream:
         while True:
             call = self._opened()
             try:
-                response = await call.read()
+                response = None if call is self._interrupted else await call.read()
                 if response is None:
                     raise self._ended_early()
+            except asyncio.CancelledError:
+                if self.is_connected:  # not after `close`
+                    self._interrupted = call
+                raise
             except RemoteError as error:
                 await self._resume(call, error)
                 continue
@@ -249,6 +260,7 @@ class ExecStream:
     def close(self) -> None:
         """Close the stream. The command keeps running, unless it has ON_DISCONNECT_KILL."""
         self.is_connected = False
+        self._interrupted = None
         for task in filter(None, (self._retransmission, self._reading_update)):
             task.cancel()
         if self._call is not None:
@@ -461,9 +473,13 @@ class ExecStream:
     async def _resume(self, broken: RequestStream, error: RemoteError | UnreachableError) -> None:
         """Attach to the command again, unless another task has done it already."""
         async with self._reconnecting:
+            # After a cancellation the link is fine, so the first attempt needs no backoff.
+            needs_backoff = broken is not self._interrupted
             while self._call is broken:
                 self.is_connected = False
-                await self._wait_to_resume(error)
+                if needs_backoff:
+                    await self._wait_to_resume(error)
+                needs_backoff = True
                 try:
                     await self._open()
                 except (RemoteError, UnreachableError) as failure:
