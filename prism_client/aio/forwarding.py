@@ -149,17 +149,23 @@ class PortForwarder:
 
                 return accept
 
-            servers = [
-                await asyncio.start_server(forward_to(port), sock=sock, limit=_READ_AHEAD_BYTES)
-                for sock, port in listeners
-            ]
-            await self._stopped.wait()
-            for server in servers:
-                server.close()
-            for task, writer in list(connections.items()):
-                # A task that has not started yet would not reset its connection.
-                _reset(writer)
-                task.cancel()
+            servers = []
+            try:
+                for sock, port in listeners:
+                    server = await asyncio.start_server(
+                        forward_to(port), sock=sock, limit=_READ_AHEAD_BYTES, start_serving=False
+                    )
+                    servers.append(server)
+                    await server.start_serving()
+                await self._stopped.wait()
+            finally:
+                self.stop()
+                for server in servers:
+                    server.close()
+                for task, writer in list(connections.items()):
+                    # A task that has not started yet would not reset its connection.
+                    _reset(writer)
+                    task.cancel()
         if self._is_sandbox_gone:
             raise ClientError(f"sandbox {self._sandbox.name} is gone")
 
@@ -230,10 +236,12 @@ class PortForwarder:
                 if (
                     error.status_code is not grpc.StatusCode.UNAVAILABLE
                     or error.reason in SANDBOX_ENDED_REASONS
-                    or attempts >= len(self._connection.config.addresses)
                 ):
                     raise error from None
+                # Also after the last attempt: the next connection can use another member.
                 self._connection.discard_link(link)
+                if attempts >= len(self._connection.config.addresses):
+                    raise error from None
             except BaseException:
                 call.cancel()
                 raise
@@ -300,11 +308,17 @@ async def forward_port(
             if error.reason != "WRONG_STATE" or not may_wake(await get_latest(connection, sandbox)):
                 raise
         serving = asyncio.gather(forwarder.serve([(listener, port)]))
+        ignored: tuple[type[Exception], ...] = ()
         try:
             yield "{}:{}".format(*listener.getsockname())
+        except (asyncio.CancelledError, PrismError):
+            # "The sandbox is gone" explains a broken connection, but must not replace these.
+            ignored = (ClientError,)
+            raise
         finally:
             forwarder.stop()
-            await serving
+            with contextlib.suppress(*ignored):
+                await serving
 
 
 async def create_url(
@@ -321,6 +335,8 @@ async def create_url(
             False makes it private again. None changes nothing.
     """
     gateway = connection.config.gateway
+    # Validate the arguments before the port becomes public.
+    public_url = make_url(gateway, sandbox, check_port(port))
     if public is not None:
         labels = {key: value if public else "" for key, value in public_labels([port]).items()}
         request = pb.UpdateSandboxRequest(
@@ -328,7 +344,7 @@ async def create_url(
         )
         await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
     if public:
-        return make_url(gateway, sandbox, port)
+        return public_url
     ticket_request = access_pb2.CreatePortTicketRequest(sandbox=sandbox.id, port=port)
     ticket_request.ttl.FromNanoseconds(round(ttl_s * 1e9))
     response = await connection.call(lambda stubs: stubs.access.CreatePortTicket, ticket_request)

@@ -2,13 +2,17 @@
 
 import asyncio
 import socket
+from unittest.mock import AsyncMock, Mock
 
+import grpc
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import ClientError, InvalidArgumentError, PrismError, SandboxGoneError
 from prism_client.aio.connection import Connection
-from prism_client.aio.forwarding import PortForwarder
-from prism_client.config import load_config
+from prism_client.aio.forwarding import PortForwarder, create_url, forward_port
+from prism_client.config import ClientConfig, load_config
+from prism_client.failures import node_unreachable
 from tests.rigs.fakes.prism import FakePrism
 
 
@@ -25,3 +29,40 @@ async def test_stop_resets_a_connection_that_was_just_accepted(fake: FakePrism) 
         with pytest.raises(ConnectionResetError):
             await reader.read()
         writer.close()
+
+
+async def test_a_client_with_one_address_leaves_a_control_node_that_has_failed() -> None:
+    link = Mock(direct=None)
+    broken = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, Mock(), Mock())
+    link.stubs.sandboxes.ForwardPort().write.side_effect = broken
+    connection = AsyncMock(config=ClientConfig(("a:1",)), discard_link=Mock())
+    connection.route.return_value = link
+    connection.find_cause.return_value = node_unreachable("broken")
+    with pytest.raises(PrismError):
+        await PortForwarder(connection, pb.Sandbox()).connect(80)
+    connection.discard_link.assert_called_with(link)
+
+
+async def test_a_cancelled_forwarder_stops_listening() -> None:
+    forwarder = PortForwarder(Mock(), pb.Sandbox())
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(forwarder.serve([(listener, 80)]), 0.001)
+        assert listener.fileno() == -1
+
+
+@pytest.mark.parametrize("kind", [asyncio.CancelledError, SandboxGoneError])
+async def test_the_end_of_a_forward_keeps_the_error_of_its_block(
+    kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PortForwarder, "serve", AsyncMock(side_effect=ClientError("gone")))
+    with pytest.raises(kind):
+        async with forward_port(Mock(), pb.Sandbox(), 80, 0, 0):
+            raise kind("first")
+
+
+async def test_a_port_stays_private_if_it_can_have_no_url() -> None:
+    connection = AsyncMock(config=ClientConfig(gateway="gateway:8080"))
+    with pytest.raises(InvalidArgumentError):
+        await create_url(connection, pb.Sandbox(), 80, 60, public=True)
+    connection.call.assert_not_called()
