@@ -32,11 +32,12 @@ _PLAIN_IPV6: Final = re.compile(
 )
 #: The start of a rule for an address. The last label of a name cannot be a number.
 _ADDRESS: Final = re.compile(r"[\d.]+(?:[:/]|$)|\[|[^:]*:[^:]*:", re.ASCII)
-#: Commands that download something.
-_DOWNLOAD: Final = re.compile(
-    r"\b(apt|apt-get|apk|cargo|gem|go|npm|pip3?|uv|yarn)\b.* (add|get|install|update)\b"
-    r"|\bgit (clone|fetch|pull)\b|\b(curl|wget)\b.* https?://(?!localhost|127\.)",
-    re.DOTALL,
+#: Commands that download something: a program, and an argument anywhere after it. A single
+#: expression for both would need quadratic time.
+_DOWNLOADS: Final = (
+    (r"\b(apt|apk|cargo|gem|go|npm|pip3?|uv|yarn)\b", r" (add|get|install|update)\b"),
+    (r"\bgit (clone|fetch|pull)\b", ""),
+    (r"\b(curl|wget)\b", r" https?://(?!localhost|127\.)"),
 )
 #: Error messages of programs that cannot reach another machine.
 _UNREACHABLE: Final = re.compile(
@@ -162,7 +163,10 @@ def misses_network(command: str, output: str = "") -> bool:
         command: The command.
         output: The end of its output, if it is known.
     """
-    return bool(_DOWNLOAD.search(command) or _UNREACHABLE.search(output))
+    for program, argument in _DOWNLOADS:
+        if (found := re.search(program, command)) and re.search(argument, command[found.end() :]):
+            return True
+    return bool(_UNREACHABLE.search(output))
 
 
 def parse_secret(text: str) -> pb.SecretUse:

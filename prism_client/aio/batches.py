@@ -102,8 +102,9 @@ class Batch(Generic[Request]):
         except asyncio.CancelledError:
             self._chunks.clear()
             await asyncio.wait((sending,), timeout=_GRACE_S)
-            sending.cancel()
             raise
+        finally:
+            sending.cancel()
 
     async def _send_chunks(self, on_result: Callable[[], None]) -> None:
         try:
@@ -179,6 +180,13 @@ def create_sandboxes(
     if is_gang and len(requests) > BATCH_ITEMS_MAX:
         raise InvalidArgumentError(
             f"count: a gang can have at most {BATCH_ITEMS_MAX} sandboxes",
+            field="count",
+        )
+    # The server forms a gang from the requests of one call.
+    if is_gang and sum(request.ByteSize() for request in requests) > _CHUNK_BYTES:
+        raise InvalidArgumentError(
+            f"count: the settings of a gang can have at most {_CHUNK_BYTES >> 20} MiB in total; "
+            "use fewer sandboxes, or a smaller environment",
             field="count",
         )
 

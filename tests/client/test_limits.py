@@ -8,8 +8,10 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import PrismError
+from prism_client.aio.batches import create_sandboxes
 from prism_client.aio.copying import Copier
 from prism_client.aio.exec import AsyncExec
+from prism_client.spec_texts import misses_network
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.archive.parts import Part
 
@@ -37,3 +39,16 @@ async def test_two_readers_of_lines_miss_no_line_break() -> None:
     process = AsyncExec(Mock(), "sandbox", Mock(receive=receive))
     lines = await asyncio.gather(anext(process.lines()), anext(process.lines()))
     assert lines == ["the first line", "a"]
+
+
+def test_a_gang_is_never_split_into_several_calls() -> None:
+    requests = [pb.CreateSandboxRequest(name="a" * 3000)] * 1000
+    with pytest.raises(PrismError, match="gang"):
+        create_sandboxes(Mock(), requests, all_or_nothing=True)
+
+
+def test_a_long_command_is_searched_for_downloads_in_linear_time() -> None:
+    assert not misses_network("go curl " * 30_000)
+    assert misses_network("cd /a && pip -q install a")
+    assert misses_network("git clone a")
+    assert not misses_network("curl http://localhost")
