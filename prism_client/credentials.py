@@ -1,6 +1,7 @@
 """The tokens of this user, by the addresses of their clusters: ~/.config/prism/credentials.json.
 
-A token is only sent to the addresses for which it was stored. Only the user can read the file.
+A client uses a token only if the token was stored for one of its addresses. It then sends the token
+to any control node of that list or cluster. Only the user can read the file.
 """
 
 import json

@@ -90,7 +90,7 @@ _SOURCES: Final[dict[AddressSource, str]] = {
     "context file": ", as set in the context file",
     "default": ", the default addresses",
 }
-#: True in a task whose errors the program does not see. They do not tell it of a recovery.
+#: True in a task whose errors the program never sees. Its errors mark no recovery as reported.
 is_background: Final = ContextVar("is_background", default=False)
 
 
@@ -116,7 +116,7 @@ class Connection:
         self.config = config
         self.timeout_s = config.timeout_s
         self.recoveries: dict[str, int] = {}
-        #: What a command waits for, by the id of its sandbox: the reverse forwards.
+        #: By sandbox id: functions that delay a command until the reverse forwards are ready.
         self.before_exec: dict[str, list[Callable[[], Awaitable[None]]]] = {}
         self._authorities = config.load_authorities()
         #: The addresses of the control nodes. The address to try next comes first.
@@ -335,7 +335,7 @@ class Connection:
             timeout_s: Timeout for the whole call. None means no timeout.
             idle_timeout_s: Timeout for each response. The time that the caller spends between
                 responses does not count.
-            attempts: Those of the caller, if it retries the call.
+            attempts: The record of earlier attempts, if the caller retries the call.
 
         Raises:
             RemoteError: The server reported an error, or the stream broke.
@@ -390,7 +390,7 @@ class Connection:
         return self._choose_relay(link) if self._direct.is_blocked(sandbox) else link
 
     def _choose_relay(self, usual: Link) -> Link:
-        """Return a random control node. While it has no connection, the usual one stands in."""
+        """Return the link to a random control node, or `usual` until that link is connected."""
         address = random.choice(list({*self._addresses, *self._members.addresses}))  # noqa: S311
         if address == usual.address or usual.address not in self._addresses:
             return usual
@@ -414,7 +414,7 @@ class Connection:
         *,
         has_answered: bool = False,
     ) -> RemoteError:
-        """Return the error of a failed call. It is the same on the direct path as on the other.
+        """Return the error of a failed call. A direct call gets the same error as a relayed one.
 
         Args:
             rpc_error: The error that gRPC raised.
@@ -582,6 +582,9 @@ class Connection:
         try:
             yield
         finally:
+            # The connection refers to its loop, so the weak key alone would never free the entry.
+            if _shared.get(loop := asyncio.get_running_loop()) is self:
+                del _shared[loop]
             await self.close()
 
     async def _open(self, deadline: Deadline) -> Link:

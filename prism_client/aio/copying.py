@@ -7,6 +7,7 @@ import stat
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Final, TypeAlias
@@ -25,9 +26,9 @@ from prism_client.aio.copy_paths import (
 from prism_client.aio.streams.archives import (
     ReadRequest,
     Run,
+    Runner,
     receive,
     retry,
-    runner,
     send,
     to_problems,
 )
@@ -36,6 +37,7 @@ from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB, KIB, MIB
 from prism_contract.origins import BY_SANDBOX
 from prism_contract.rpc.status import RemoteError
+from prism_contract.threads import join
 from prism_formats.archive import local
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
@@ -230,7 +232,7 @@ class Copier:
                 "written into a directory"
             )
         first = self._first_request(sandbox, info.path, "")
-        return self._send(first, read, "-", is_repeatable=False)
+        return self._send(first, read, "-", is_pipe=True)
 
     def upload_parts(
         self,
@@ -314,7 +316,7 @@ class Copier:
             )
         receive = partial(self._receive, request, f"{sandbox}:{path}", target, limit)
         try:
-            return retry(self._connection.timeout_s, receive)
+            return retry(self._run, self._connection.timeout_s, receive)
         except RemoteError as error:
             raise _with_sandbox(error, sandbox, path) from None
 
@@ -356,7 +358,7 @@ class Copier:
         source: str,
         total: int | None = None,
         *,
-        is_repeatable: bool = True,
+        is_pipe: bool = False,
     ) -> CopyResult:
         """Send an archive to a sandbox.
 
@@ -365,7 +367,7 @@ class Copier:
             open_parts: Returns the archive. It is called again if the connection broke.
             source: The origin of the archive, for error messages.
             total: Size of the file that is sent, if it is known.
-            is_repeatable: Whether `open_parts` can be called again.
+            is_pipe: Whether the archive can be read only once, and a read can block forever.
         """
 
         def attempt() -> CopyResult:
@@ -382,11 +384,15 @@ class Copier:
                     self._on_progress(progress - reported, total)
                     reported = progress
 
+            parts = open_parts()
             try:
-                response = self._run(send(self._connection, first, open_parts(), on_sent))
+                response = self._run(send(self._connection, first, parts, on_sent, is_pipe=is_pipe))
             except BaseException:
                 self._on_progress(-reported, total)
                 raise
+            finally:
+                with suppress(ValueError):  # after Ctrl-C, a thread may still read from a pipe
+                    parts.close()
             result.files = response.files
             result.bytes = response.size_bytes
             destination = f"{first.sandbox}:{os.fsdecode(first.path)}"
@@ -394,7 +400,7 @@ class Copier:
             return result
 
         try:
-            return retry(self._connection.timeout_s, attempt) if is_repeatable else attempt()
+            return attempt() if is_pipe else retry(self._run, self._connection.timeout_s, attempt)
         except RemoteError as error:
             if error.reason == "FILE_NOT_FOUND":
                 path = f"{os.fsdecode(first.path).rstrip('/')}/{os.fsdecode(first.name)}"
@@ -488,16 +494,29 @@ def _read_request(
 
 
 async def run_copy(
-    connection: Connection, copy: Callable[[Copier], CopyResult], *, keep_owners: bool = False
+    connection: Connection,
+    copy: Callable[[Copier], CopyResult],
+    *,
+    keep_owners: bool = False,
+    runner: Runner | None = None,
 ) -> CopyResult:
     """Use a `Copier` from the event loop of its connection.
 
-    This cannot use `asyncio.to_thread`. Each copy waits for a second thread of the loop's default
-    executor, which reads its files. A few copies would take all those threads and deadlock.
+    A cancellation stops the copy and waits for it, so no local file changes afterwards. If the
+    source of an upload uses a `Runner`, pass it as `runner`, so that the source stops too.
+
+    Copies have their own thread pool. Each one waits for a thread of the loop's default executor,
+    which reads its files. In that executor, a few copies would take all threads and deadlock.
     """
-    copier = Copier(connection, runner(), keep_owners=keep_owners)
-    work = partial(contextvars.copy_context().run, copy, copier)
-    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), work)
+    run = runner or Runner()
+    copier = Copier(connection, run, keep_owners=keep_owners)
+    work = _threads(os.getpid()).submit(partial(contextvars.copy_context().run, copy, copier))
+
+    def stop() -> None:
+        work.cancel()  # a queued copy must not wait for the other copies
+        run.stop()
+
+    return await join(asyncio.wrap_future(work), stop)
 
 
 @cache

@@ -1,6 +1,5 @@
 """Uploads a data set, skipping the parts that the node already has."""
 
-import asyncio
 import itertools
 import threading
 from collections import deque
@@ -19,6 +18,7 @@ from prism_client.failures import Deadline, error_of
 from prism_contract.image_names import parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
+from prism_contract.threads import run_in_thread
 from prism_formats.archive.entry import END
 
 #: Called with the number of bytes of the archive that are done, and with its total size.
@@ -55,13 +55,10 @@ async def import_data_set(
 ) -> Imported:
     """Implement `AsyncImages.import_dir`. The import resumes after a broken connection."""
     parse_image(image)
-    files = await asyncio.to_thread(open_source, source, links)
+    files = await run_in_thread(open_source, source, links)
     is_cancelled = threading.Event()
     listed = itertools.takewhile(lambda _: not is_cancelled.is_set(), files.list())
-    try:
-        archive = await asyncio.to_thread(Archive, listed)
-    finally:
-        is_cancelled.set()
+    archive = await run_in_thread(Archive, listed, stop=is_cancelled.set)
     reconnection = Reconnection(connection)
     retries_left = _RETRIES_MAX
     furthest_bytes = 0
@@ -176,7 +173,7 @@ async def _send(
         while request is not None and await call.write(request):
             done_bytes += len(request.data) + request.copy.size_bytes
             report(done_bytes, len(request.data))
-            request = await asyncio.to_thread(next, requests, None)
+            request = await run_in_thread(lambda: next(requests, None))
         response: pb.ImportImageResponse = await call.finish()
         return response
     finally:

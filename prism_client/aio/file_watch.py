@@ -30,6 +30,7 @@ class FileEventStream:
         self._reading: asyncio.Future[tuple[Any]] | None = None
         #: Whether an earlier call was active. Changes between two calls may be missing.
         self._was_active = False
+        self._closed = asyncio.Event()
 
     async def receive(self) -> Sequence[FileEvent] | None:
         """Return the next events; None after the last ones.
@@ -52,15 +53,23 @@ class FileEventStream:
 
     async def _read(self) -> Any:
         """Return the next response. Start a new call if none is active."""
+        if self._closed.is_set():
+            return grpc.aio.EOF
         if self._call is None:
             link = await self._connection.route(self._request)
+            if self._closed.is_set():
+                return grpc.aio.EOF
             stub: Any = link.stubs.sandboxes
             self._call = stub.WatchFiles(self._request, metadata=link.metadata), link
         call, link = self._call
         if self._reading is None:
             self._reading = asyncio.gather(call.read())
+        reading = self._reading
+        await asyncio.wait((reading,))
+        if self._closed.is_set():
+            return grpc.aio.EOF
         try:
-            (response,) = await asyncio.shield(self._reading)
+            (response,) = reading.result()
         except grpc.RpcError as rpc_error:
             self._call = self._reading = None
             error = await self._connection.find_cause(rpc_error, link, has_answered=True)
@@ -73,7 +82,8 @@ class FileEventStream:
         return response
 
     async def close(self) -> None:
-        """End the call."""
+        """End the call. A `receive` in another task returns None."""
+        self._closed.set()
         if self._call is not None:
             self._call[0].cancel()
             self._call = None

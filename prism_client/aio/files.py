@@ -24,11 +24,12 @@ from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import check_text, encode_text, new_request_id
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, UnreachableError
 from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
+from prism_contract.threads import run_in_thread
 
 
 class AsyncFiles(HintsMixin):
@@ -105,8 +106,8 @@ class AsyncFiles(HintsMixin):
         Args:
             path: Path of the file. `~` is the home directory of the user that runs commands.
             data: The contents. Text is written as UTF-8.
-            mode: Permission bits. By default an existing file keeps its mode, and a new file gets
-                0644.
+            mode: Permission bits. With None or 0, an existing file keeps its mode, and a new file
+                gets 0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
         with send_known_recoveries(self._known_recoveries()):
@@ -132,7 +133,7 @@ class AsyncFiles(HintsMixin):
         while True:  # an interrupted write changes nothing
             try:
                 return await self._send(first, data, reconnection.attempts)
-            except RemoteError as error:
+            except (RemoteError, UnreachableError) as error:
                 await reconnection.wait(error)
 
     async def _send(self, first: pb.WriteFileRequest, data: bytes, attempts: Attempts) -> None:
@@ -169,9 +170,8 @@ class AsyncFiles(HintsMixin):
         """Return whether there is a file, a directory or a symbolic link at the path."""
         try:
             await self.stat(path)
-        except NotFoundError as error:
-            if error.reason != "FILE_NOT_FOUND":
-                # The sandbox itself does not exist.
+        except PrismError as error:
+            if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
                 raise
             return False
         return True
@@ -218,7 +218,11 @@ class AsyncFiles(HintsMixin):
             path = (await self.stat(path)).path
         request = pb.WatchFilesRequest(sandbox=self._sandbox, path=path, recursive=recursive)
         stream = FileEventStream(self._connection, request)
-        await stream.receive()
+        try:
+            await stream.receive()
+        except BaseException:
+            await stream.close()
+            raise
         return AsyncFileWatch(stream)
 
     async def upload(
@@ -252,7 +256,8 @@ class AsyncFiles(HintsMixin):
                 result = await copy()
             except NotFoundError:
                 parent = path.rstrip("/").rpartition("/")[0]
-                if not parent or await self.exists(parent):
+                has_source = await run_in_thread(os.path.exists, source)
+                if not parent or not has_source or await self.exists(parent):
                     raise
                 await self.make_directory(parent)
                 result = await copy()

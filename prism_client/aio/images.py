@@ -1,6 +1,5 @@
 """The images and the snapshots on the nodes of a cluster."""
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import IO, Final
 
@@ -25,6 +24,7 @@ from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
 from prism_contract.specs import inherit
+from prism_contract.threads import run_in_thread, start_in_thread
 
 #: Errors from nodes and registries that are not retried: the same pull would fail again.
 _FINAL_REASONS: Final = frozenset({"REGISTRY_UNREACHABLE", "REGISTRY_BUSY"})
@@ -136,9 +136,11 @@ async def _send_archive(
     link = await connection.connect(Deadline(connection.timeout_s))
     call = RequestStream(connection, link, link.stubs.images.ImportImage())
     sent_bytes = 0
+    # A read from a pipe can block forever, so a cancellation does not wait for it.
+    in_thread = run_in_thread if archive.seekable() else start_in_thread
     try:
         await call.write(first)
-        while data := await asyncio.to_thread(archive.read, CHUNK_BYTES_MAX):
+        while data := await in_thread(archive.read, CHUNK_BYTES_MAX):
             if not await call.write(pb.ImportImageRequest(data=data)):
                 # The server has already responded.
                 break

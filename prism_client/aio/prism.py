@@ -1,9 +1,9 @@
 """A connection to a cluster, for many sandboxes."""
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from os import PathLike
 from typing import Literal, cast
 
@@ -38,6 +38,7 @@ from prism_client.aio.watching import list_sandboxes
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
 from prism_client.hints import HintsMixin
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -339,7 +340,7 @@ class AsyncPrism(HintsMixin):
             ClientError: A service does not start, or is not healthy. All services are then deleted.
         """
         name = options.pop("name", "")
-        project = await asyncio.to_thread(read_project, file, name=name, profiles=profiles)
+        project = await run_in_thread(partial(read_project, file, name=name, profiles=profiles))
         for warning in project.warnings:
             logger.warning("%s", warning)
         services = await start_project(self._connection, project, options, on_output)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -20,6 +20,7 @@ from prism_client.failures import error_of
 from prism_contract.downloads import version_name
 from prism_contract.errors import AlreadyExistsError, NotFoundError, WrongStateError
 from prism_contract.names import validate_name
+from prism_contract.threads import run_in_thread
 
 
 class AsyncRecordings:
@@ -65,7 +66,7 @@ class AsyncRecordings:
             # Not in a thread, where a cancellation would leave the file open.
             with open(unfinished, "xb") as file:  # noqa: ASYNC230
                 async for data in export_recording(self._connection, name):
-                    await asyncio.to_thread(file.write, data)
+                    await run_in_thread(file.write, data)
             os.replace(unfinished, path)
         finally:
             with suppress(FileNotFoundError):
@@ -77,7 +78,7 @@ class AsyncRecordings:
         Raises:
             AlreadyExistsError: There is a recording with this name.
         """
-        with await asyncio.to_thread(open, path, "rb") as file:
+        with await run_in_thread(partial(open, path, "rb")) as file:
             return RecordingInfo.from_proto(await import_recording(self._connection, file, name))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
@@ -28,6 +27,7 @@ from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 
 Format = Literal["tar", "patch", "text-patch"]
 _FORMATS: Final = {
@@ -259,14 +259,14 @@ class AsyncDiff:
             size = file.truncate(file.seek(0))
 
         try:
-            file = await asyncio.to_thread(open, resolve_local(destination), "wb")
+            file = await run_in_thread(partial(open, resolve_local(destination), "wb"))
             with file, send_known_recoveries(self._known_recoveries()):
                 reset = rewind if file.seekable() else None
                 async with aclosing(read_changes(self._connection, request, reset)) as responses:
                     async for response in responses:
                         size += len(response.data)
                         check_size("the diff", size, limit, "DIFF_TOO_LARGE")
-                        await asyncio.to_thread(file.write, response.data)
+                        await run_in_thread(file.write, response.data)
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
 

@@ -1,7 +1,6 @@
 """A deployment for SWE-ReX: its server runs in a Prism sandbox.
 
 import asyncio
-from prism_contract.threads import run_in_thread
 from prism_client.integrations.swe_rex import PrismDeployment
 from swerex.runtime.abstract import BashAction, CreateBashSessionRequest
 

@@ -56,8 +56,8 @@ class Files(HintsMixin):
         Args:
             path: Path of the file. `~` is the home directory of the user that runs commands.
             data: The contents. Text is written as UTF-8.
-            mode: Permission bits. By default an existing file keeps its mode, and a new file gets
-                0644.
+            mode: Permission bits. With None or 0, an existing file keeps its mode, and a new file
+                gets 0644.
         """
         run(self._async.write(path, data, mode=mode))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import weakref
 from collections import Counter
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
@@ -71,3 +72,14 @@ async def test_a_probe_that_is_cancelled_at_any_moment_leaves_no_connection(
                 await asyncio.sleep(0)
             probe.cancel()
     assert writer.close.call_count == connect.await_count > 0
+
+
+def test_the_shared_connection_ends_with_its_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "first_reachable", AsyncMock(side_effect=OSError))
+
+    async def use() -> weakref.ref[connection.Connection]:
+        with pytest.raises(OSError, match=r"^$"):
+            await connection.Connection.shared().connect()
+        return weakref.ref(connection.Connection.shared())
+
+    assert asyncio.run(use())() is None

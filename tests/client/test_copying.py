@@ -2,21 +2,28 @@
 
 import asyncio
 import dataclasses
+import threading
 import time
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncPrism
+from prism_client import AsyncFiles, AsyncPrism, ClientError, NotFoundError, UnreachableError
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import Copier, OnProgress
+from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
+from prism_client.failures import node_unreachable
 from prism_client.sync.event_loop import run
 from prism_contract import limits
 from prism_formats.archive import portable
+from prism_formats.archive.entry import Entry, Kind, encode
 from prism_formats.archive.parts import Part
 from tests.rigs.fakes.prism import BROKEN, FakePrism
 
@@ -94,3 +101,88 @@ def test_progress_adds_up_also_if_a_copy_starts_again(
     copier.download("web", "/workspace/big", str(tmp_path / "back"))
     assert (tmp_path / "back").read_bytes() == DATA
     assert sum(count for count, _ in progress) == 2 * len(DATA)
+
+
+class SlowSource:
+    """A connection whose archive stalls in the middle of its first file."""
+
+    timeout_s = sandbox_timeout_s = 60
+
+    def __init__(self) -> None:
+        self.stalled = asyncio.Event()
+        self.closed = asyncio.Event()
+
+    async def call(self, *_: object) -> pb.FileInfo:
+        return pb.FileInfo(type=pb.FILE_TYPE_DIRECTORY)
+
+    async def stream(self, *_: object, **_options: object) -> AsyncIterator[pb.ReadArchiveResponse]:
+        try:
+            yield pb.ReadArchiveResponse(data=encode(Entry(b"a", Kind.FILE, size=9)))
+            yield pb.ReadArchiveResponse(data=b"new")
+            self.stalled.set()
+            await asyncio.Event().wait()
+        finally:
+            self.closed.set()
+
+
+@pytest.fixture
+def upload(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The call that each upload gets."""
+    call = Mock(write=AsyncMock(), finish=AsyncMock(return_value=pb.WriteArchiveResponse()))
+    monkeypatch.setattr(RequestStream, "open", AsyncMock(return_value=call))
+    return call
+
+
+@pytest.mark.usefixtures("upload")
+@pytest.mark.parametrize("is_download", [True, False])
+async def test_a_cancelled_copy_ends_before_its_caller(tmp_path: Path, is_download: bool) -> None:
+    source: Any = SlowSource()
+    ended = threading.Event()
+
+    def copy(copier: Copier) -> copying.CopyResult:
+        try:
+            if is_download:
+                return copier.download("web", "a", str(tmp_path))
+            return copier.copy_between("web", "a", "db", "/")
+        finally:
+            ended.set()
+
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(copying.run_copy(source, copy))
+        await source.stalled.wait()
+        task.cancel()
+    assert ended.is_set()
+    assert not (tmp_path / "a").exists()
+    await asyncio.wait_for(source.closed.wait(), 60)
+
+
+async def test_a_failed_upload_closes_the_stream_that_it_reads(upload: Mock) -> None:
+    source: Any = SlowSource()
+    upload.write.side_effect = ClientError("the disk is full")
+    with pytest.raises(ClientError, match="is full"):
+        await copying.run_copy(source, lambda it: it.copy_between("web", "a", "db", "/"))
+    await asyncio.wait_for(source.closed.wait(), 60)
+
+
+async def test_writes_and_copies_outlast_an_outage(
+    upload: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "RECONNECT_MIN_S", 0.0001)
+    source: Any = SlowSource()
+    outcomes = [node_unreachable("broken"), UnreachableError("outage"), pb.WriteArchiveResponse()]
+    upload.finish.side_effect = outcomes * 2
+    await AsyncFiles(source, "web").write("a", "data")
+    await AsyncFiles(source, "web").upload(tmp_path, "a")
+    assert upload.finish.call_count == 6
+
+
+async def test_the_upload_of_a_missing_file_creates_no_directory(tmp_path: Path) -> None:
+    connection = AsyncMock()
+    with pytest.raises(NotFoundError):
+        await AsyncFiles(connection, "web").upload(tmp_path / "missing", "/new/file")
+    connection.call.assert_not_called()
+
+
+async def test_nothing_exists_below_a_file() -> None:
+    connection = Mock(call=AsyncMock(side_effect=ClientError("a", reason="FILE_ENOTDIR")))
+    assert not await AsyncFiles(connection, "web").exists("/etc/passwd/a")

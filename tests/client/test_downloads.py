@@ -4,6 +4,7 @@ import hashlib
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from unittest.mock import Mock
@@ -63,6 +64,9 @@ def test_files_are_downloaded(url: str, tmp_path: Path, monkeypatch: pytest.Monk
     ):
         with pytest.raises(ClientError, match=why):
             download(f"{url}/{path}", target, network, checksum)
+    (stop := threading.Event()).set()
+    with pytest.raises(ClientError, match="cancelled"):
+        download(f"{url}/file", target, network, stop=stop)
     monkeypatch.setattr(module, "SIZE_MAX_BYTES", 3)
     with pytest.raises(ClientError, match="more than"):
         download(f"{url}/file", target, network)
@@ -107,8 +111,9 @@ def test_a_build_without_a_network_looks_up_no_name(
 def test_a_clone_checks_its_commit_and_ignores_the_repository_of_the_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    git = Mock(return_value=Mock(returncode=0, stdout="abc123\n"))
-    monkeypatch.setattr("subprocess.run", git)
+    process = Mock(returncode=0, communicate=Mock(return_value=("abc123\n", "")))
+    git = Mock(return_value=nullcontext(process))
+    monkeypatch.setattr("subprocess.Popen", git)
     monkeypatch.setenv("GIT_DIR", "/home/user/work/.git")
     network = parse_network(["9.9.9.9"], [])
     (tmp_path / "link").symlink_to(".")
@@ -117,3 +122,7 @@ def test_a_clone_checks_its_commit_and_ignores_the_repository_of_the_user(
     assert not Path(git.call_args.kwargs["env"]["HOME"]).is_dir()
     with pytest.raises(ClientError, match="it has the commit abc123"):
         clone("https://9.9.9.9/a.git", tmp_path, network, "def", keep_git=True)
+    (stop := threading.Event()).set()
+    with pytest.raises(ClientError, match="cancelled"):
+        clone("https://9.9.9.9/a.git", tmp_path, network, keep_git=True, stop=stop)
+    process.kill.assert_called_once()

@@ -1,6 +1,5 @@
 """Builds an image from a Dockerfile: each stage is a sandbox, in which its commands run."""
 
-import asyncio
 import hashlib
 import io
 import json
@@ -39,6 +38,7 @@ from prism_contract.downloads import parse_downloads
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image
 from prism_contract.names import HOST_IMAGE
+from prism_contract.threads import run_in_thread
 from prism_formats.archive import links
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, parse
 from prism_formats.dockerfile.words import expand
@@ -115,7 +115,7 @@ async def build_image(
         )
     root = Path(directory)
     dockerfile = Path(options.get("dockerfile") or root / "Dockerfile")
-    text = await asyncio.to_thread(_read, dockerfile)
+    text = await run_in_thread(_read, dockerfile)
     build_args = options.get("args") or {}
     instructions = parse(text)
     async with CleanupStack() as stack:
@@ -272,7 +272,7 @@ class _Build:
         with suppress(PrismError, OSError, ValueError):
             for step in steps:
                 state = (builder.settings, builder.variables(), self._context, self._key_of)
-                keys.append(await asyncio.to_thread(cache.next_key, keys[-1], step, *state))
+                keys.append(await run_in_thread(cache.next_key, keys[-1], step, *state))
                 builder.skip(step, known, self._options.get("args") or {})
             self._keys[id(stage)] = keys[-1]
         return keys

@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
+from threading import Event
 from typing import Final
 from urllib.parse import SplitResult, urljoin, urlsplit
 
@@ -36,6 +37,8 @@ _IDLE_MAX_S: Final = 60.0
 _REDIRECTS_MAX: Final = 10
 #: The limits for size and time are checked after each read of at most this size.
 _READ_BYTES: Final = 1 << 20
+#: A clone notices its cancellation within this time.
+_STOP_CHECK_S: Final = 0.1
 _PORTS: Final = {"http": 80, "https": 443}
 _CHECKSUM_PREFIX: Final = "sha256:"
 
@@ -50,7 +53,9 @@ def is_repository(url: str) -> bool:
     return urlsplit(url).path.endswith(".git") or not url.startswith("http")
 
 
-def download(url: str, target: Path, network: pb.Network, checksum: str = "") -> None:
+def download(
+    url: str, target: Path, network: pb.Network, checksum: str = "", stop: Event | None = None
+) -> None:
     """Download a file.
 
     Args:
@@ -58,6 +63,7 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
         target: The new file. It gets the modification time that the server reports.
         network: The network rules that say which addresses are allowed.
         checksum: The expected digest, such as sha256:1234. If empty, any content is accepted.
+        stop: Another thread sets it to cancel the download.
 
     Raises:
         ClientError: The address is not allowed, the server has no such file, or a limit is reached.
@@ -71,6 +77,8 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
         size = 0
         with response, target.open("wb") as file:
             while data := response.read1(_READ_BYTES):
+                if stop is not None and stop.is_set():
+                    raise ClientError(f"{url}: the download was cancelled")
                 size += len(data)
                 if size > SIZE_MAX_BYTES or time.monotonic() > end_s:
                     raise ClientError(
@@ -92,7 +100,13 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
 
 
 def clone(
-    url: str, target: Path, network: pb.Network, checksum: str = "", *, keep_git: bool
+    url: str,
+    target: Path,
+    network: pb.Network,
+    checksum: str = "",
+    *,
+    keep_git: bool,
+    stop: Event | None = None,
 ) -> Path:
     """Write the files of a Git repository into a new directory, without those of submodules.
 
@@ -103,6 +117,7 @@ def clone(
         network: The network rules that say which addresses are allowed.
         checksum: The expected commit id, or a prefix of it. If empty, any commit is accepted.
         keep_git: Whether to keep the directory `.git`.
+        stop: Another thread sets it to cancel the clone.
 
     Returns:
         The directory with the files, which is in `target`.
@@ -155,21 +170,10 @@ def clone(
     ):
         target.mkdir(exist_ok=True)
         try:
-            result = subprocess.run(  # noqa: S603  # no shell; the address is checked
-                ("git", *command),  # noqa: S607
-                cwd=target,
-                env=environment,
-                timeout=TIME_MAX_S,
-                capture_output=True,
-                text=True,
-                errors="replace",
-                check=False,
-            )
-        except (OSError, subprocess.TimeoutExpired) as error:
+            output = _run_git(command, target, environment, stop or Event())
+        except (OSError, ClientError) as error:
             raise ClientError(f"{shorten(url)}: git: {error}") from None
-        if result.returncode:
-            raise ClientError(f"{shorten(url)}: git: {result.stderr.strip()}")
-    if not (commit := result.stdout.strip()).startswith(checksum.lower()):
+    if not (commit := output.strip()).startswith(checksum.lower()):
         raise ClientError(f"{shorten(url)}: it has the commit {commit}, not {shorten(checksum)}")
     if not keep_git:
         shutil.rmtree(target / ".git")
@@ -177,6 +181,30 @@ def clone(
     if not subdirectory.resolve().is_relative_to(target.resolve()) or not subdirectory.is_dir():
         raise ClientError(f"{shorten(url)}: it has no directory {shorten(directory)}")
     return subdirectory.resolve()
+
+
+def _run_git(
+    arguments: Iterable[str], directory: Path, environment: dict[str, str], stop: Event
+) -> str:
+    """Run a Git command, and return its output. Raise `ClientError` if it fails."""
+    end_s = time.monotonic() + TIME_MAX_S
+    with subprocess.Popen(  # noqa: S603  # no shell; the address is checked
+        ("git", *arguments),  # noqa: S607
+        cwd=directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        errors="replace",
+    ) as git:
+        while not stop.is_set() and time.monotonic() < end_s:
+            with suppress(subprocess.TimeoutExpired):
+                output, errors = git.communicate(timeout=_STOP_CHECK_S)
+                if git.returncode:
+                    raise ClientError(errors.strip())
+                return output
+        git.kill()
+    raise ClientError("cancelled" if stop.is_set() else f"timed out after {TIME_MAX_S:g} s")
 
 
 def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:

@@ -1,6 +1,5 @@
 """Puts files into the sandbox of a stage."""
 
-import asyncio
 import posixpath
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import suppress
@@ -22,11 +21,12 @@ from prism_client.aio.building.patterns import Patterns, match_names
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import run_copy
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.streams.archives import receive, runner
+from prism_client.aio.streams.archives import Runner, receive
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.threads import run_in_thread
 from prism_formats.archive.parts import Part
 from prism_formats.dockerfile.parser import Instruction
 
@@ -108,7 +108,7 @@ class StageFiles:
                     await self.send_source(each, place, owner, exclude)
             return
         sandbox = await self._find_source(other)
-        run = runner()
+        run = Runner()
         for source in sources:
             paths = await _find_in(sandbox, source)
             if paths is None:
@@ -142,13 +142,13 @@ class StageFiles:
                         exclude=exclude,
                     )
 
-                await self.upload(directory, read)
+                await self.upload(directory, read, run)
 
     async def send_source(
         self, source: Source, target: str, owner: Owner, exclude: Patterns | None = None
     ) -> None:
         """Copy a file, or the contents of a directory, from the build context."""
-        if await asyncio.to_thread(is_folder, source):
+        if await run_in_thread(is_folder, source):
             directory = await self.make_directories(target, Owner(*owner[:2]))
             await self.send(directory, [Source("", source.content)], owner, exclude)
         elif not (exclude and exclude.match(source.name)):
@@ -180,13 +180,17 @@ class StageFiles:
         await self.upload(directory, read)
 
     async def upload(
-        self, directory: str, open_parts: Callable[[], Generator[Part, None, None]]
+        self,
+        directory: str,
+        open_parts: Callable[[], Generator[Part, None, None]],
+        runner: Runner | None = None,
     ) -> None:
         """Unpack an archive into a directory. A retry calls `open_parts` again."""
         result = await run_copy(
             self._connection,
             lambda it: it.upload_parts(open_parts, self.sandbox.id, directory),
             keep_owners=True,
+            runner=runner,
         )
         for path, error in result.failures:
             raise ClientError(f"{path}: {error.message}")

@@ -1,10 +1,10 @@
 """Runs the instructions of one stage of a Dockerfile in a sandbox."""
 
-import asyncio
 import codecs
 import copy
 import posixpath
 import tempfile
+import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -32,6 +32,7 @@ from prism_client.errors import ClientError
 from prism_client.spec_texts import misses_network
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import PrismError
+from prism_contract.threads import run_in_thread
 from prism_formats.dockerfile import config as settings
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words, parse_change
 from prism_formats.dockerfile.words import WordError, expand, expand_text, split
@@ -355,7 +356,7 @@ class StageBuilder:
         if "unpack" in dict(step.flags):
             unpacks = step.has_flag("unpack")
         path = found.content
-        if unpacks and isinstance(path, Path) and await asyncio.to_thread(is_tarball, path):
+        if unpacks and isinstance(path, Path) and await run_in_thread(is_tarball, path):
             directory = await self.files.make_directories(target, Owner(*owner[:2]))
             await self.files.upload(directory, partial(unpack, path))
         else:
@@ -368,17 +369,19 @@ class StageBuilder:
         checksum = expand(step.flag("checksum"), self.variables(), step.escape)
         with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
             path = Path(directory, "download")
+            stop = threading.Event()
             if is_repository(url):
                 keep_git = step.has_flag("keep-git-dir")
-                found = await asyncio.to_thread(
-                    clone, url, path, self._network, checksum, keep_git=keep_git
+                fetch = partial(clone, keep_git=keep_git, stop=stop)
+                found = await run_in_thread(
+                    fetch, url, path, self._network, checksum, stop=stop.set
                 )
                 await self.files.send_source(Source("", found), target, owner, exclude)
                 return
             name = posixpath.basename(unquote(urlsplit(url).path))
             if not name and target.endswith("/"):
                 raise step.error(f"{url} has no file name: add one to the destination")
-            await asyncio.to_thread(download, url, path, self._network, checksum)
+            await run_in_thread(download, url, path, self._network, checksum, stop, stop=stop.set)
             await self._add_file(step, Source(name, path), target, owner, unpacks=False)
 
 

@@ -1,6 +1,5 @@
 """Copies files of a project into the sandbox of a service."""
 
-import asyncio
 import os
 import shutil
 import tempfile
@@ -9,6 +8,7 @@ from pathlib import Path
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compose.model import ComposeError, Service
 from prism_client.spec_texts import parse_mount
+from prism_contract.threads import run_in_thread
 
 
 async def copy_files(sandbox: AsyncSandbox, service: Service) -> None:
@@ -24,11 +24,7 @@ async def copy_files(sandbox: AsyncSandbox, service: Service) -> None:
         target = file.target
         try:
             if isinstance(source, str) or file.is_public:
-                data = (
-                    source
-                    if isinstance(source, str)
-                    else await asyncio.to_thread(source.read_bytes)
-                )
+                data = source if isinstance(source, str) else await run_in_thread(source.read_bytes)
                 await sandbox.files.write(target, data, mode=0o444)
             elif source.is_dir():
                 below = [
@@ -62,5 +58,5 @@ async def _copy_directory(
 
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary, "copy")
-        await asyncio.to_thread(shutil.copytree, source, copy, symlinks=True, ignore=ignore)
+        await run_in_thread(lambda: shutil.copytree(source, copy, symlinks=True, ignore=ignore))
         await sandbox.files.upload(f"{copy}/.", target)

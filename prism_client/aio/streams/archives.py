@@ -1,8 +1,8 @@
 """Sends archives to a sandbox, and receives them, with retries after a broken connection."""
 
 import asyncio
+import inspect
 import itertools
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -14,10 +14,11 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
 from prism_client.aio.streams.requests import RequestStream, wait_for_steps
 from prism_client.compat import wait_for
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Backoff, Deadline, retry_delay_s
 from prism_contract.errors import StepPendingError
 from prism_contract.rpc.status import RemoteError
+from prism_contract.threads import run_in_thread, start_in_thread
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
 
@@ -31,20 +32,42 @@ _ATTEMPTS: Final = 5
 ReadRequest = pb.ReadArchiveRequest | ReadSnapshotArchiveRequest
 
 
-def runner() -> Run:
-    """Return a function for other threads that runs awaitables in the current event loop."""
-    loop = asyncio.get_running_loop()
+class Runner:
+    """A `Run` for other threads. Create and stop it in the event loop that it should use."""
 
-    async def result_of(awaitable: Awaitable[Any]) -> Any:
-        return await awaitable
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._running: set[asyncio.Future[Any]] = set()
+        self._is_stopped = False
 
-    return lambda awaitable: asyncio.run_coroutine_threadsafe(result_of(awaitable), loop).result()
+    def __call__(self, awaitable: Awaitable[Any]) -> Any:
+        """Block until the awaitable has ended, even after `stop`, and return its result."""
+        return asyncio.run_coroutine_threadsafe(self._run(awaitable), self._loop).result()
+
+    async def _run(self, awaitable: Awaitable[Any]) -> Any:
+        task = asyncio.current_task()
+        if task is None or self._is_stopped:
+            if inspect.iscoroutine(awaitable):
+                awaitable.close()
+            raise asyncio.CancelledError
+        self._running.add(task)
+        try:
+            return await awaitable
+        finally:
+            self._running.discard(task)
+
+    def stop(self) -> None:
+        """Cancel the current awaitables and all later ones. Their threads get `CancelledError`."""
+        self._is_stopped = True
+        for task in self._running:
+            task.cancel()
 
 
-def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
+def retry(run: Run, timeout_s: float, attempt: Callable[[], Result]) -> Result:
     """Return the result of `attempt`, which is called again if the connection broke.
 
     Args:
+        run: Runs the delays, so that a cancellation interrupts them.
         timeout_s: `prism-agent` may take a while to restart, so the attempts continue for at least
             this time after the first failure.
         attempt: Makes one attempt at the copy.
@@ -57,9 +80,12 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
     for number in itertools.count(1):
         try:
             return attempt()
-        except RemoteError as error:
+        except (RemoteError, UnreachableError) as error:
             delay_s = retry_delay_s(error, backoff)
-            if error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+            if isinstance(error, UnreachableError):
+                if number == 1:  # the address may be wrong
+                    raise
+            elif error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 # Retry if there are too many file calls. The error for a full disk has no
                 # `retry_after_s`, so it is not retried.
                 delay_s = error.retry_after_s
@@ -67,7 +93,7 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
                 deadline = Deadline(timeout_s)
             if delay_s is None or (number >= _ATTEMPTS and delay_s >= deadline.left_s):
                 raise
-        time.sleep(delay_s)
+        run(asyncio.sleep(delay_s))
     raise AssertionError  # the loop has no end
 
 
@@ -87,11 +113,24 @@ def receive(run: Run, connection: Connection, request: ReadRequest) -> Iterator[
     responses: Any = read_ahead(
         connection.stream(method, request, idle_timeout_s=connection.sandbox_timeout_s)
     )
+    loop: asyncio.AbstractEventLoop | None = None
+
+    async def read() -> Any:
+        nonlocal loop
+        loop = asyncio.get_running_loop()
+        return await anext(responses, None)
+
+    async def close() -> None:
+        await responses.aclose()
+
     try:
-        while (response := run(anext(responses, None))) is not None:
+        while (response := run(read())) is not None:
             yield Part(response.data, to_problems(response.problems), response.is_damaged)
-    finally:
-        run(responses.aclose())
+    except BaseException:
+        # Do not wait: the garbage collector can close this generator in the event loop's thread.
+        if loop is not None and loop.is_running():
+            asyncio.run_coroutine_threadsafe(close(), loop)
+        raise
 
 
 async def read_ahead(responses: Any) -> AsyncIterator[Any]:
@@ -117,6 +156,8 @@ async def send(
     first: pb.WriteArchiveRequest,
     parts: Iterator[Part],
     on_sent: Callable[[Part], None],
+    *,
+    is_pipe: bool = False,
 ) -> pb.WriteArchiveResponse:
     """Send an archive to a sandbox, and return the node's response.
 
@@ -125,6 +166,7 @@ async def send(
         first: The first request; it has the sandbox and the path.
         parts: The archive. It is read in another thread.
         on_sent: Called for each part.
+        is_pipe: Whether a read can block forever. Then a cancellation does not wait for the read.
 
     Raises:
         RemoteError: The node reported an error, or the connection broke.
@@ -148,7 +190,8 @@ async def send(
         opening = RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteArchive, first)
         call = await wait_for(opening, timeout_s)
         is_open = True
-        while is_open and (part := await asyncio.to_thread(next, parts, None)) is not None:
+        in_thread = start_in_thread if is_pipe else run_in_thread
+        while is_open and (part := await in_thread(lambda: next(parts, None))) is not None:
             request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
             is_open = await in_time(call.write(request))
             on_sent(part)

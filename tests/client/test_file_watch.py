@@ -1,0 +1,31 @@
+"""The end of a watch of a directory."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client import AsyncFiles
+
+
+def files_with(call: Mock) -> AsyncFiles:
+    link = Mock()
+    link.stubs.sandboxes.WatchFiles.return_value = call
+    return AsyncFiles(Mock(route=AsyncMock(return_value=link), sandbox_timeout_s=60), "web")
+
+
+async def test_a_cancelled_start_ends_the_call() -> None:
+    call = Mock(read=asyncio.Event().wait)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await files_with(call).watch("/a")
+    call.cancel.assert_called()
+
+
+async def test_close_ends_the_iteration_of_another_task() -> None:
+    responses = asyncio.Queue[pb.WatchFilesResponse]()
+    responses.put_nowait(pb.WatchFilesResponse())
+    watch = await files_with(Mock(read=responses.get)).watch("/a")
+    reading = anext(aiter(watch), None)
+    assert [*await asyncio.gather(reading, watch.close(), return_exceptions=True)] == [None, None]
