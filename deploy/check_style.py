@@ -1,7 +1,8 @@
 """Checks that each statement does one thing: `python deploy/check_style.py [FILE ...]`.
 
 ruff has no rules for `a, b = x, y`, for `assert (a, b) == (x, y)` and for `fmt: skip`. Its rule
-PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14.
+PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14, and threads
+that outlive their caller.
 """
 
 import ast
@@ -18,6 +19,10 @@ SKIP: Final = re.compile(r"\s*# fmt: (?:skip|off)(?=$|  #)")
 _TABLE_ENTRIES_MIN: Final = 6
 #: Keeps the annotations of a file as text.
 _POSTPONE: Final = "from __future__ import annotations"
+#: ruff can ban functions, but no methods.
+_BARE_THREAD_CALL: Final = re.compile(r"\b(?:to_thread|run_in_executor)\b")
+#: The only file of the product that may make such calls.
+_THREAD_HELPERS: Final = Path("prism_contract/threads.py")
 
 
 def source_files() -> list[Path]:
@@ -147,10 +152,21 @@ def problems(source: str) -> Iterator[tuple[int, str]]:
         yield number, "turn the formatter off only for a table in a constant or a decorator"
 
 
+def bare_thread_calls(source: str) -> Iterator[tuple[int, str]]:
+    """Like `problems`, for calls whose thread goes on after a cancellation."""
+    for number, line in enumerate(source.split("\n"), 1):
+        if _BARE_THREAD_CALL.search(line):
+            yield number, f"use run_in_thread of {_THREAD_HELPERS}"
+
+
 def main(names: list[str]) -> int:
     status = 0
     for file in list(map(Path, names)) or source_files():
-        for number, advice in problems(file.read_text(encoding="utf-8")):
+        source = file.read_text(encoding="utf-8")
+        found = list(problems(source))
+        if file.parts[0].startswith("prism_") and file != _THREAD_HELPERS:
+            found += bare_thread_calls(source)
+        for number, advice in found:
             print(f"{file}:{number}: {advice}")
             status = 1
     return status

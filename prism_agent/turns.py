@@ -4,7 +4,6 @@ All threads of the agent share one GIL, so each busy thread delays the event loo
 a tenant chooses runs as a `ProjectWork`, and its loops call `checkpoint` (docs/adr/0261).
 """
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from typing import Final, TypeVar
 
 from prism_agent import limits
 from prism_agent.linux.node_size import pool_size
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_formats.checkpoints import StoppedError, at_checkpoints
 
@@ -137,11 +136,10 @@ class ProjectWork:
 
 
 async def run_for(project: str, step: Callable[[], _Result]) -> _Result:
-    """Like `asyncio.to_thread`, within a project's share of the pool.
+    """Like `run_in_thread`, within a project's share of the pool.
 
     A cancelled call stops its thread, and keeps its slot until the thread has ended.
     """
     work = ProjectWork(project)
     async with _pool_slots.turn(project):
-        running = asyncio.get_running_loop().run_in_executor(None, work.run, step)
-        return await join_thread(running, work.stop)
+        return await run_in_thread(work.run, step, stop=work.stop)

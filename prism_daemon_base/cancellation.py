@@ -1,11 +1,6 @@
 """Helps tasks to end cleanly when they are cancelled."""
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
 def raise_if_cancelled() -> None:
@@ -31,26 +26,3 @@ def is_end_of_call(error: BaseException | None) -> bool:
     # export the class.
     ended = type(error).__name__ == "ExecuteBatchError"
     return ended or isinstance(error, asyncio.CancelledError | GeneratorExit)
-
-
-async def join_thread(
-    work: asyncio.Future[Result], stop: Callable[[], None] | None = None
-) -> Result:
-    """Return the result of a thread. If the caller is cancelled, first wait for the thread.
-
-    A thread cannot be cancelled. The caller must not clean up while the thread still creates files.
-
-    Args:
-        work: The future that `run_in_executor` returned.
-        stop: Called on cancellation, to ask the thread to end soon.
-    """
-    try:
-        return await asyncio.shield(work)
-    except asyncio.CancelledError:
-        if stop is not None:
-            stop()
-        while not work.done():
-            with suppress(asyncio.CancelledError):  # a server that stops cancels its calls again
-                await asyncio.wait({work})
-        work.exception()  # otherwise asyncio would log it
-        raise

@@ -22,6 +22,7 @@ from prometheus_client.exposition import choose_encoder
 
 from prism_contract.addresses import Address
 from prism_contract.rpc import tls
+from prism_contract.threads import start_in_thread
 from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.listening import anonymous_connections_max, listen
 from prism_daemon_base.log_writer import lost_lines
@@ -229,8 +230,8 @@ class MetricsServer:
         path = line[1]
         if path == "/metrics":
             accept = _ACCEPT.search(request)
-            return await asyncio.get_running_loop().run_in_executor(
-                self._collector, self._collect, accept[1] if accept else "", time.monotonic()
+            return await start_in_thread(
+                self._collect, accept[1] if accept else "", time.monotonic(), pool=self._collector
             )
         if path not in ("/healthz", "/readyz"):
             text = "not found; use /metrics, /healthz or /readyz"

@@ -9,6 +9,7 @@ from prism_client.aio.connection import Connection
 from prism_contract.errors import UnauthenticatedError
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_contract.regions import validate_patterns
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import loop_turns
 from prism_gateway.cluster import Cluster, admit_large
 from prism_gateway.hosts import Headers
@@ -55,7 +56,7 @@ class McpService:
         """Serve requests until the task is cancelled."""
         await self._first_request.wait()
         try:
-            sessions = await asyncio.to_thread(self._load)
+            sessions = await run_in_thread(self._load)
         except Exception as error:  # noqa: BLE001 - all requests get it
             self._sessions.set_exception(error)
             return

@@ -1,6 +1,5 @@
 """The services from which other nodes get the images and snapshots of this node."""
 
-import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -28,6 +27,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
 from prism_contract.names import shorten
+from prism_contract.threads import start_in_thread
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -111,7 +111,6 @@ class ImageTransferService(
                 yield each
             return
         numbers = request.chunks
-        loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as pins:
             blob = await self._open(request, pins)
             # The blob id is a digest of the content. A caller that does not know the id must not
@@ -124,16 +123,16 @@ class ImageTransferService(
                 with storing("data"):
                     await self._store.loader.run(self._store.fetcher.fetch, blob, numbers)
             for start in range(0, 0 if numbers else len(blob.index.data), CHUNK_BYTES_MAX):
-                yield await loop.run_in_executor(self._threads, _read_index, blob, start)
+                yield await start_in_thread(_read_index, blob, start, pool=self._threads)
             for start in range(0, len(numbers), _BATCH_CHUNKS):
                 batch = numbers[start : start + _BATCH_CHUNKS]
-                for each in await loop.run_in_executor(self._threads, _read_chunks, blob, batch):
+                for each in await start_in_thread(_read_chunks, blob, batch, pool=self._threads):
                     yield each
 
     async def _open(
         self, request: image_pb2.ReadChunksRequest, pins: contextlib.ExitStack
     ) -> Blob | None:
-        run = functools.partial(asyncio.get_running_loop().run_in_executor, self._threads)
+        run = functools.partial(start_in_thread, pool=self._threads)
         if request.move_id and not request.digest:
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:

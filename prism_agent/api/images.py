@@ -29,6 +29,7 @@ from prism_contract.errors import (
 from prism_contract.image_names import SNAPSHOT, parse_image, split_owner, without_owner
 from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.objects import is_object
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -291,16 +292,16 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         """
         size = checked_size = 0
         try:
-            await asyncio.to_thread(archive.write, data)
+            await run_in_thread(archive.write, data)
             size += len(data)
             async for request in requests:
-                await asyncio.to_thread(archive.write, request.data)
+                await run_in_thread(archive.write, request.data)
                 size += len(request.data)
                 if size - checked_size >= _SPACE_CHECK_INTERVAL_BYTES:
                     checked_size = size
                     count(size)
                     await self._store.content.collector.make_room(0)
-            await asyncio.to_thread(archive.flush)
+            await run_in_thread(archive.flush)
         except OSError as error:
             raise ImageDiskFullError(
                 f"image archive: it cannot be stored: {error.strerror}"

@@ -1,6 +1,5 @@
 """The service with which the leader tells this node to write to the object store."""
 
-import asyncio
 import contextlib
 import logging
 import threading
@@ -21,7 +20,7 @@ from prism_agent.data.snapshots.snapshot import Snapshot, key_of, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread, start_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -112,17 +111,15 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
                     if stop.is_set():
                         remove_folder(bucket, folder)
 
-        writing = asyncio.get_running_loop().run_in_executor(self._threads, write)
-        return await join_thread(writing, stop.set)
+        return await run_in_thread(write, pool=self._threads, stop=stop.set)
 
     async def RemoveFolder(
         self, request: agent_pb2.RemoveFolderRequest, context: _Context
     ) -> agent_pb2.RemoveFolderResponse:
         """Remove a folder that the leader has found to be unused."""
         bucket = self._require_bucket(request.store, (request.folder,))
-        loop = asyncio.get_running_loop()
         try:
-            await loop.run_in_executor(self._threads, remove_folder, bucket, request.folder)
+            await start_in_thread(remove_folder, bucket, request.folder, pool=self._threads)
         except ObjectStoreError as error:
             _log_store_error(error)
             raise

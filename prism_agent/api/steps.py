@@ -33,6 +33,7 @@ from prism_agent.sandboxes.history.pages import read_page
 from prism_agent.sandboxes.history.results import read_result
 from prism_contract.errors import StepPendingError, WrongStateError
 from prism_contract.limits import AMOUNT_MAX
+from prism_contract.threads import start_in_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import is_object
 
@@ -282,9 +283,8 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         numbers = request.places[: 3 * (READ_PLACES_MAX + 1)]
         places = [*map(segment.Place, numbers[::3], numbers[1::3], numbers[2::3])]
         with _explained():
-            loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(
-                STORE_THREADS, self._logs.read, request.ticket, places
+            return await start_in_thread(
+                self._logs.read, request.ticket, places, pool=STORE_THREADS
             )
 
 

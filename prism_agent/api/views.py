@@ -1,6 +1,5 @@
 """Opens the files of sandboxes and snapshots as views, and reads them through a `JobRunner`."""
 
-import asyncio
 import contextlib
 import copy
 import errno
@@ -47,7 +46,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import STEP_SEPARATOR
 
@@ -239,7 +238,7 @@ class ViewReader:
             while (response := await self._in_turn(lambda: next(responses, None))) is not None:
                 await write(response)
         except BaseException:
-            await join_thread(asyncio.get_running_loop().run_in_executor(None, responses.close))
+            await run_in_thread(responses.close)
             raise
 
     def _responses(

@@ -52,7 +52,7 @@ from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import DISK_BYTES_DEFAULT, SNAPSHOT_LAYERS_MAX
 from prism_contract.names import HOST_IMAGE
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.files import sync_directory
 from prism_daemon_base.notifier import Notifier
 
@@ -78,8 +78,7 @@ class _Move:
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
         """Run a function in a thread. Even a cancelled call waits until the function has ended."""
-        running = asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
-        return await join_thread(running, self.stop.set)
+        return await run_in_thread(work, *arguments, pool=_threads, stop=self.stop.set)
 
 
 class Moves:

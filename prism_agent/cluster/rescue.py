@@ -16,6 +16,7 @@ from prism_agent.data.disks.volumes import Volumes
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.directory import DataDirectory
+from prism_contract.threads import start_in_thread
 
 
 class Rescue:
@@ -42,17 +43,14 @@ class Rescue:
 
         Deleting large files is slow, and a file server that hangs must not end the session.
         """
-        loop = asyncio.get_running_loop()
         volumes = self._volumes
         # Select the volumes now: a later assignment can create new ones, which must not be removed.
         if removed := volumes.rename_unlisted_for_removal(set(listed.volume_ids)):
-            loop.run_in_executor(None, volumes.remove, removed)
+            start_in_thread(volumes.remove, removed)
         if volumes.network is not None:
             ids = set(listed.network_volume_ids), tuple(listed.removed_network_volume_ids)
             rescue = self._data.state.must_rescue_network_volumes
-            done = loop.run_in_executor(
-                None, volumes.network.remove_unlisted, *ids, time.monotonic(), rescue
-            )
+            done = start_in_thread(volumes.network.remove_unlisted, *ids, time.monotonic(), rescue)
             if rescue:
                 done.add_done_callback(self._end_network_rescue)
 

@@ -4,13 +4,13 @@ A network namespace belongs to a thread. The agent's own threads never change th
 another namespace runs in a new thread, which ends afterwards.
 """
 
-import asyncio
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from prism_agent.linux.libc import check, libc
+from prism_contract.threads import run_in_thread
 
 _Result = TypeVar("_Result")
 
@@ -42,7 +42,7 @@ async def run_in_new_thread(work: Callable[[], _Result]) -> _Result:
     """
     executor = ThreadPoolExecutor(1, "prism-network")
     try:
-        return await asyncio.get_running_loop().run_in_executor(executor, work)
+        return await run_in_thread(work, pool=executor)
     finally:
         executor.shutdown(wait=False)
 

@@ -28,6 +28,7 @@ from prism_agent.network.policy import Policy
 from prism_agent.turns import run_for
 from prism_contract.egress import Address
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.files import write_atomically
 from prism_formats.checkpoints import checkpoint
 
@@ -176,7 +177,7 @@ class ConnectionLogs:
         """
         async with self._lock(sandbox_id):
             if sandbox_id not in self._open:
-                self._open[sandbox_id] = await asyncio.to_thread(_load, self._directory(sandbox_id))
+                self._open[sandbox_id] = await run_in_thread(_load, self._directory(sandbox_id))
 
     async def close(self, sandbox_id: str) -> None:
         """Save the log of a sandbox whose network was removed. It can still be read."""
@@ -195,13 +196,13 @@ class ConnectionLogs:
         async with self._lock(sandbox_id):
             log = self._open.get(sandbox_id)
             if log is not None and (directory / relay_table.FILE).exists():
-                table_id, table = await asyncio.to_thread(relay_table.read, directory)
+                table_id, table = await run_in_thread(relay_table.read, directory)
                 if table_id != log.table_id:
                     log.entries.add_all(table)
                     log.table_id = table_id
                     log.is_changed = True
                 await self._save(sandbox_id, log)
-            await asyncio.to_thread(relay_table.reset, directory, reasons.rules_of(policy))
+            await run_in_thread(relay_table.reset, directory, reasons.rules_of(policy))
 
     async def extend_table(self, sandbox_id: str, policy: Policy) -> bool:
         """Add a policy's new rules to the table of a running relay.
@@ -214,7 +215,7 @@ class ConnectionLogs:
         directory = self._directory(sandbox_id)
         rules = reasons.rules_of(policy)
         async with self._lock(sandbox_id):
-            return await asyncio.to_thread(relay_table.extend, directory, rules)
+            return await run_in_thread(relay_table.extend, directory, rules)
 
     def add(self, sandbox_id: str, connection: pb.Connection) -> None:
         """Log a connection. Does not block, and does nothing if the sandbox has ended.
@@ -270,7 +271,7 @@ class ConnectionLogs:
             OSError: The disk is full.
         """
         async with self._lock(sandbox_id):
-            return await asyncio.to_thread(_gather, self._directory(sandbox_id))
+            return await run_in_thread(_gather, self._directory(sandbox_id))
 
     async def run(self) -> None:
         """Save the logs that have changed, until cancelled, and then once more."""
@@ -296,7 +297,7 @@ class ConnectionLogs:
         log.is_changed = False
         log.next_save_s = time.monotonic() + len(data) / _SAVED_BYTES_PER_S
         try:
-            await asyncio.to_thread(write_atomically, path, data, durable=False)
+            await run_in_thread(partial(write_atomically, path, data, durable=False))
         except OSError as error:
             log.is_changed = True
             log.next_save_s = log.next_save_s + 10 * _SAVE_INTERVAL_S

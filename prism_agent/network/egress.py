@@ -32,6 +32,7 @@ from prism_contract.downloads import Mode
 from prism_contract.egress import Address
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import generate_id
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -178,7 +179,7 @@ class NetworkManager:
         self._reserve_ports(record, network)
         # Save this first, so that a restarted agent removes the network.
         record.device = PEER if network.relayed is None else namespace.DEVICE
-        await asyncio.to_thread(self._journal.save, record)
+        await run_in_thread(self._journal.save, record)
         try:
             await self.connections.open(record.sandbox_id)
             await self._create(record.sandbox_id, network)
@@ -236,20 +237,18 @@ class NetworkManager:
         )
         try:
             directory = self._journal.directory(sandbox_id)
-            await asyncio.to_thread(
-                relay_process.start, directory, descriptors, network.port_reserve
-            )
+            await run_in_thread(relay_process.start, directory, descriptors, network.port_reserve)
         finally:
             for each in descriptors:
                 os.close(each)
-        await asyncio.to_thread(self._limit, sandbox_id, network)
+        await run_in_thread(self._limit, sandbox_id, network)
 
     async def limit(self, record: Record, cgroup: str) -> None:
         """Count the relay's CPU time and memory as the sandbox's own. Call this after the start."""
         network = self._active.get(record.sandbox_id)
         if network is not None:
             network.cgroup = cgroup
-            await asyncio.to_thread(self._limit, record.sandbox_id, network)
+            await run_in_thread(self._limit, record.sandbox_id, network)
 
     def _limit(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         if self._cgroups is None or not network.cgroup or network.relayed is None:
@@ -370,10 +369,10 @@ class NetworkManager:
         """Prepare a running sandbox for its first relay, as `create` does for a new sandbox."""
         # Save this first, so that a restarted agent completes the network, or removes it.
         record.device = namespace.DEVICE
-        await asyncio.to_thread(self._journal.save, record)
+        await run_in_thread(self._journal.save, record)
         await self.connections.open(record.sandbox_id)
         path = namespace_path(self._journal.directory(record.sandbox_id))
-        await asyncio.to_thread(namespace.mount_existing, path, process)
+        await run_in_thread(namespace.mount_existing, path, process)
 
     async def _extend(self, sandbox_id: str, network: _ActiveNetwork, wanted: Policy) -> bool:
         """Return whether a policy only adds rules to the current one. If so, update the relay."""
@@ -390,7 +389,7 @@ class NetworkManager:
     async def _reconnect(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Replace the rules, the relay and the DNS server of a sandbox. Its lock must be held."""
         # End the relay, because it would keep the connections that the old rules have allowed.
-        await asyncio.to_thread(relay_process.end, self._journal.directory(sandbox_id))
+        await run_in_thread(relay_process.end, self._journal.directory(sandbox_id))
         async with self._firewall_lock:  # a lookup may be opening an address
             network.generation += 1
         await self._connect(sandbox_id, network)
@@ -422,12 +421,12 @@ class NetworkManager:
             await self.connections.open(record.sandbox_id)
             directory = self._journal.directory(record.sandbox_id)
             path = namespace_path(directory)
-            await asyncio.to_thread(namespace.mount_existing, path, process)
+            await run_in_thread(namespace.mount_existing, path, process)
             if active.is_private:
                 self.private_networks.restore(record, spec.network.private)
             if active.relayed is not None and not relay_process.is_running(directory):
                 async with active.lock:
-                    await asyncio.to_thread(relay_process.end, directory)  # its connector may run
+                    await run_in_thread(relay_process.end, directory)  # its connector may run
                     await self._connect(record.sandbox_id, active)
             await self._start_dns(record.sandbox_id, active)
             await self._start_proxy(record.sandbox_id, active, spec)
@@ -460,7 +459,7 @@ class NetworkManager:
             # Not earlier: if this call is cancelled, the next one must wait for the same lock.
             self._active.pop(sandbox_id, None)
             self.dns_servers.remove(sandbox_id)  # the holder of the lock may have started it again
-            await asyncio.to_thread(relay_process.end, directory)
+            await run_in_thread(relay_process.end, directory)
             remove = partial(namespace.remove, namespace_path(directory))
             await self.private_networks.leave(sandbox_id, remove)
 
@@ -500,7 +499,7 @@ class NetworkManager:
             A description of each removed item.
         """
         try:
-            return await asyncio.to_thread(self._end_unknown_relays, keep)
+            return await run_in_thread(self._end_unknown_relays, keep)
         except OSError as error:
             # This must not prevent the agent from starting. The next one tries again.
             logger.warning(

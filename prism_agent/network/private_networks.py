@@ -30,6 +30,7 @@ from prism_agent.network import namespace, policy, tools
 from prism_agent.network.policy import PEER, PEER_ADDRESSES, Policy
 from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
+from prism_contract.threads import run_in_thread
 
 #: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
 _TPROXY_PORT: Final = 4
@@ -143,12 +144,12 @@ class PrivateNetworks:
             remove_namespace: Removes its namespace. Blocking.
         """
         if sandbox_id not in self._members:
-            await asyncio.to_thread(remove_namespace)
+            await run_in_thread(remove_namespace)
             return
         # Take the lock, because another sandbox may be connecting to this one.
         async with self._lock:
             del self._members[sandbox_id]
-            await asyncio.to_thread(remove_namespace)
+            await run_in_thread(remove_namespace)
 
     def find(self, sandbox_id: str, name: str) -> IPv4Address | None:
         """Return the address of the sandbox with a hostname, as `sandbox_id` sees it."""

@@ -41,6 +41,7 @@ from prism_agent.turns import run_for
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address, is_public
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
+from prism_contract.threads import run_in_thread
 
 #: Connections of programs that wait until the proxy accepts them.
 _BACKLOG: Final = 512
@@ -164,8 +165,8 @@ class ProxiedHosts:
 
         names = list(hosts)
         valid_for = names if mode is Mode.DIRECT else []
-        issuer = await asyncio.to_thread(authority.open_authority, directory, valid_for)
-        certificate = await asyncio.to_thread(authority.issue, issuer, names) if names else b""
+        issuer = await run_in_thread(authority.open_authority, directory, valid_for)
+        certificate = await run_in_thread(authority.issue, issuer, names) if names else b""
         downloads = None
         with contextlib.ExitStack() as undo:
             listener = undo.enter_context(await self._listen(sandbox_id, mode, HTTPS_PORT))

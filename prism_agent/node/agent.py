@@ -26,6 +26,7 @@ from prism_agent.storage.directory import DataDirectory, NetworkDirectory
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import memory, tracing
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
@@ -76,7 +77,7 @@ class Agent:
         bucket = None if settings.object_store is None else Bucket(settings.object_store)
         network_volumes = settings.network_volumes
         directory_id = (
-            await asyncio.to_thread(open_directory, network_volumes) if network_volumes else ""
+            await run_in_thread(open_directory, network_volumes) if network_volumes else ""
         )
         data = DataDirectory(settings.data_dir)
         try:
@@ -113,7 +114,7 @@ class Agent:
             )
             try:
                 # First, because an earlier agent process may have left a sandbox's disk frozen.
-                await asyncio.to_thread(thaw_disks, data.frozen)
+                await run_in_thread(thaw_disks, data.frozen)
                 self._parts = AgentParts(
                     self._settings, data, bucket, self._wait_for_session, self._watchdog
                 )

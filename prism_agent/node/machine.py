@@ -1,6 +1,5 @@
 """The parts of the agent that depend on its machine: the journal, networks and runtimes."""
 
-import asyncio
 import json
 import tempfile
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from prism_agent.runtime.base import VmSettings
 from prism_agent.secret_store import SecretStore
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 
 
@@ -84,7 +84,7 @@ async def prepare_machine(
         settings.egress,
         secret_proxy,
     )
-    image = await asyncio.to_thread(load_host_image, data.path / "image")
+    image = await run_in_thread(load_host_image, data.path / "image")
     runtimes = await runtime_registry.probe(
         requested=settings.runtime,
         data=data,
@@ -97,7 +97,7 @@ async def prepare_machine(
     if runtimes.offers(Capability.NETWORKS):
         await networks.probe()
     directories = settings.cdi_spec_dirs if runtimes.offers(Capability.DEVICES) else ()
-    devices = await asyncio.to_thread(DevicePool, directories)
+    devices = await run_in_thread(DevicePool, directories)
     return Machine(
         cgroups=cgroups,
         journal=journal,

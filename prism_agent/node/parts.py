@@ -73,6 +73,7 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
 from prism_contract.addresses import Address
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.watchdog import Watchdog
@@ -393,7 +394,7 @@ class AgentParts:
             cluster=cast("ClusterImages", self._cluster_images),
             connections=local.machine.networks.connections,
         )
-        await asyncio.to_thread(moves.recover)
+        await run_in_thread(moves.recover)
         return moves
 
     def _add_services(
@@ -446,7 +447,7 @@ class AgentParts:
         self.content.collector.is_enabled = True
         if not local.sandboxes.has_processes():
             directory = self._data.path / "image"
-            await asyncio.to_thread(remove_old_copies, local.machine.image, directory)
+            await run_in_thread(remove_old_copies, local.machine.image, directory)
 
     def _background_tasks(
         self,

@@ -47,6 +47,7 @@ from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.names import HOST_IMAGE, generate_id
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.seccomp import SeccompError
 
@@ -114,7 +115,7 @@ class CgroupRuntime(Runtime):
         """Check the requirements, and test the runtime with a sandbox."""
         try:
             async with self._probing:
-                version = await asyncio.to_thread(self._prepare)
+                version = await run_in_thread(self._prepare)
                 await self._test(image)
         except (SeccompError, OSError, StartError, PrismError) as error:
             return Probe(ready=False, message=str(error))
@@ -244,7 +245,7 @@ class CgroupRuntime(Runtime):
 
     async def kill(self, record: Record) -> None:
         """Kill all processes of a sandbox, and wait until they have ended."""
-        await asyncio.to_thread(self._kill, record, remove=False)
+        await run_in_thread(partial(self._kill, record, remove=False))
         self._reap()
 
     def _kill(self, record: Record, *, remove: bool) -> None:
@@ -274,7 +275,7 @@ class CgroupRuntime(Runtime):
 
     async def discard(self, record: Record) -> None:
         """Kill a sandbox, and unmount its disk without writing much data."""
-        await asyncio.to_thread(self._discard, record)
+        await run_in_thread(self._discard, record)
 
     def _discard(self, record: Record) -> None:
         # When the last process ends, the kernel unmounts the overlays and flushes all new data. To
@@ -293,7 +294,7 @@ class CgroupRuntime(Runtime):
 
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, and remove its mounts, cgroup and files, but not its record."""
-        await asyncio.to_thread(self._delete, record)
+        await run_in_thread(self._delete, record)
         self._reap()
 
     def _delete(self, record: Record) -> None:

@@ -5,7 +5,6 @@ the root directory of a process, ports through its network namespace, and everyt
 its cgroup.
 """
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -30,6 +29,7 @@ from prism_agent.runtime.node_files.files import NodeFiles
 from prism_agent.runtime.node_files.user_database import find_user, is_root
 from prism_agent.turns import ProjectWork
 from prism_contract.errors import NotServedError, SandboxGoneError
+from prism_contract.threads import run_in_thread, start_in_thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,11 +117,10 @@ class ProcessGuest:
             raise SandboxGoneError("the sandbox ended")
         if self._user_thread is None:
             self._user_thread = ThreadPoolExecutor(1, "prism-users")
-        loop = asyncio.get_running_loop()
         work = ProjectWork(self._location.project)
         try:
-            return await loop.run_in_executor(
-                self._user_thread, work.run, lambda: self._find_user(text)
+            return await start_in_thread(
+                work.run, lambda: self._find_user(text), pool=self._user_thread
             )
         finally:
             work.stop()
@@ -161,12 +160,12 @@ class ProcessGuest:
         """Freeze its cgroup."""
         if self._location.cgroups is None:
             raise OSError(errno.EOPNOTSUPP, "a sandbox without a cgroup cannot be paused")
-        await asyncio.to_thread(self._location.cgroups.freeze, self._location.cgroup)
+        await run_in_thread(self._location.cgroups.freeze, self._location.cgroup)
 
     async def thaw(self) -> None:
         """Thaw its cgroup."""
         if self._location.cgroups is not None:
-            await asyncio.to_thread(self._location.cgroups.thaw, self._location.cgroup)
+            await run_in_thread(self._location.cgroups.thaw, self._location.cgroup)
 
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
         """Freeze the file system of its mounted disk."""

@@ -23,6 +23,7 @@ from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.image_names import split_owner
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class AdoptHandler:
                 logger.warning("removed a leftover", extra={"leftover": removed})
         for name in leftovers:
             try:
-                await asyncio.to_thread(journal.remove, name)
+                await run_in_thread(journal.remove, name)
             except OSError as error:
                 # Some process still uses the directory. The next agent process tries again.
                 logger.warning(

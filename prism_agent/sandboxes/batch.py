@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from prism_agent import limits
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +120,7 @@ class JournalBatch:
                 calls = self._after_sync
                 self._after_sync = {}
                 try:
-                    await asyncio.to_thread(self._journal.sync)
+                    await run_in_thread(self._journal.sync)
                 except (OSError, RuntimeError) as error:
                     # RuntimeError: the system cannot start another thread.
                     self._after_sync = {**calls, **self._after_sync}

@@ -28,6 +28,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +71,7 @@ class DiskGuard:
                 if disk.free > reserve_bytes(disk.total) + unwritten_max:
                     self._history = DiskHistory()
                     continue
-                measured = await asyncio.to_thread(self._measure, self._state.footprints())
+                measured = await run_in_thread(self._measure, self._state.footprints())
                 if victim := self._history.record_and_choose_victim(
                     disk.total, disk.free, *measured
                 ):
@@ -83,7 +84,7 @@ class DiskGuard:
         while True:
             await asyncio.sleep(_QUEUE_INTERVAL_S)
             if _node_dirty_bytes() > _NODE_DIRTY_BYTES_MAX:
-                await asyncio.to_thread(self._shorten_queues, self._state.footprints())
+                await run_in_thread(self._shorten_queues, self._state.footprints())
 
     def _shorten_queues(self, guests: list[tuple[SandboxHandle, Footprint]]) -> None:
         for handle, footprint in guests:

@@ -14,6 +14,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.memory_pressure import IdleSandboxes, SharedMemory
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 
 #: A sandbox that does nothing for this long is idle. Most answers of models take longer.
 _OBSERVE_S: Final = 2.0
@@ -40,7 +41,7 @@ class IdleMemory:
             await asyncio.sleep(_OBSERVE_S)
             if not zram.free_bytes():
                 continue
-            cpu_times = await asyncio.to_thread(self._cpu_times, self._state.footprints())
+            cpu_times = await run_in_thread(self._cpu_times, self._state.footprints())
             observed_s = time.monotonic()
             self._idle.observe(observed_s, cpu_times)
             # Stop when the observation is stale. This also limits the CPU time for compression.
@@ -48,7 +49,7 @@ class IdleMemory:
                 handle = self._state.handles.get(self._idle.pop() or "")
                 if handle is None:
                     break
-                await asyncio.to_thread(self._compress, handle)
+                await run_in_thread(self._compress, handle)
 
     def _cpu_times(self, guests: list[tuple[SandboxHandle, Footprint]]) -> dict[str, int]:
         """Return the CPU time that sandboxes have used, if the kernel counts it. Blocking."""

@@ -27,6 +27,7 @@ from prism_agent.sandboxes.memory_pressure import (
 from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -85,8 +86,8 @@ class MemoryGuard:
         return memory, replace(memory, free_bytes=machine.available).is_short
 
     async def _stop_one(self) -> None:
-        users = await asyncio.to_thread(self._users, self._state.footprints())
-        processes = await asyncio.to_thread(_measure_processes)
+        users = await run_in_thread(self._users, self._state.footprints())
+        processes = await run_in_thread(_measure_processes)
         # Those measurements take time, so the shortage may be over by now.
         memory, is_machine_short = self._measure_both()
         if not memory.is_short:
@@ -102,7 +103,7 @@ class MemoryGuard:
                 processes[victim].name,
                 extra={"project": victim.project, "memory_mib": victim.used_bytes // MIB},
             )
-            await asyncio.to_thread(processes[victim].kill)
+            await run_in_thread(processes[victim].kill)
             return
         handle = None if victim is None else self._state.handles.get(victim.key)
         if victim is None or handle is None or not self._state.runs_programs(victim.key):

@@ -17,6 +17,7 @@ from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.causes import IMAGE_FORGED
 from prism_contract.errors import SandboxGoneError
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 
 logger = logging.getLogger(__name__)
@@ -155,7 +156,7 @@ async def kill_immediately(handle: SandboxHandle, reason: str, message: str) -> 
     handle.end_reason = (reason, message)
     handle.execs.begin_stop(message)
     try:
-        await asyncio.to_thread(footprint.kill)
+        await run_in_thread(footprint.kill)
     except OSError as error:
         log_warning("cannot stop a sandbox yet", handle.record, error)
 

@@ -32,6 +32,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import generate_id
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.hedging import check_hedged
 
 #: The pause between two checks is a tenth of the time so far, but at least this long.
@@ -230,6 +231,6 @@ async def _describe_failure(handle: SandboxHandle, exec_: Exec, name: str) -> st
     text = f"{name} has ended with {status.reason or f'status {status.exit_code}'}"
     if handle.spec.secrets:  # errors get into logs
         return text
-    output, _ = await asyncio.to_thread(read_output, exec_, _OUTPUT_BYTES)
+    output, _ = await run_in_thread(read_output, exec_, _OUTPUT_BYTES)
     output = output[-_OUTPUT_BYTES:]
     return f"{text}: {output.decode(errors='ignore').strip()!r}" if output else text

@@ -36,6 +36,7 @@ from prism_agent.sandboxes.pull import despite_outages
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.objects import known_as
@@ -146,7 +147,7 @@ class RestoreHandler:
                 try:
                     # After a crash of the machine, no older record may expect the old disk.
                     state.journal.write(record)
-                    await asyncio.to_thread(state.journal.sync)
+                    await run_in_thread(state.journal.sync)
                     async with handle.disk, handle.guest_lock:
                         if runtime is not None:
                             await self._kill(handle, runtime)
@@ -186,7 +187,7 @@ class RestoreHandler:
             disk = self._state.journal.directory(record.sandbox_id) / DISK
             if disk.is_file():
                 stack.callback(close_later, os.open(disk, os.O_RDONLY | os.O_CLOEXEC))
-            await asyncio.to_thread(_remove_durably, disk)
+            await run_in_thread(_remove_durably, disk)
 
 
 def close_later(descriptor: int) -> None:

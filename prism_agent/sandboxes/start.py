@@ -47,6 +47,7 @@ from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_contract.names import HOST_IMAGE
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability, explain_unsupported, needed_capabilities
 from prism_daemon_base.objects import known_as
@@ -373,9 +374,9 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
         return True
     if handle.spec.without_memory:
         remove_old_tickets(disk)
-        await asyncio.to_thread(ticket_of(disk).unlink, missing_ok=True)
+        await run_in_thread(functools.partial(ticket_of(disk).unlink, missing_ok=True))
     if not record.is_first_start and find_saved(disk) is not None:
-        await asyncio.to_thread(forget_memory, disk)
+        await run_in_thread(forget_memory, disk)
     if is_copy and ticket_of(disk).exists():
         return True
     if 0 < record.resuming_epoch == record.epoch or (is_copy and remove_old_tickets(disk)):

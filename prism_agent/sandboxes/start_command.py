@@ -25,6 +25,7 @@ from prism_agent.secret_store import download_mode
 from prism_contract.errors import NotFoundError, NotServedError, PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import shorten
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -202,7 +203,7 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
     # Imported here, because most agents never need it.
     from prism_agent.network.proxy.authority import read_certificate
 
-    certificate = await asyncio.to_thread(read_certificate, directory)
+    certificate = await run_in_thread(read_certificate, directory)
     image_cert_file = running.config.environment.get("SSL_CERT_FILE", "")
     with _open_files(handle, running) as files:
         try:

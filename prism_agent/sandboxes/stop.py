@@ -18,6 +18,7 @@ from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
+from prism_contract.threads import run_in_thread
 
 #: The fraction of the grace period that the lists for the last step may take.
 _LIST_SHARE: Final = 0.5
@@ -113,7 +114,7 @@ class StopHandler:
                 handle.has_processes = False
                 if handle.record.has_memory and (history or not delete):
                     disk = state.journal.directory(handle.record.sandbox_id) / DISK
-                    await asyncio.to_thread(forget_memory, disk)
+                    await run_in_thread(forget_memory, disk)
                     handle.execs.is_saved = False
                 if history is not None:
                     await self._end_history(history, delete)

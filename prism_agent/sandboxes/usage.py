@@ -13,6 +13,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.storage.usage_ledger import Reading
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 from prism_formats.checkpoints import checkpoint
 
 logger = logging.getLogger(__name__)
@@ -127,7 +128,7 @@ async def keep_ledger(state: AgentState) -> None:
             next_count_s = time.monotonic() + _COUNT_INTERVAL_S
         if state.ledger.has_changes:
             # Use a thread, because writes of sandboxes can keep the disk busy for seconds.
-            await asyncio.to_thread(save_ledger, state)
+            await run_in_thread(save_ledger, state)
 
 
 def save_ledger(state: AgentState) -> None:

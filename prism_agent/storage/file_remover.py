@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from prism_contract.names import shorten
+from prism_contract.threads import start_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ class FileRemover:
 
     def _start_thread(self) -> None:
         try:
-            loop = asyncio.get_running_loop()
+            asyncio.get_running_loop()
         except RuntimeError:
             self.flush()
             return
@@ -90,7 +91,7 @@ class FileRemover:
         self._names = []
         self._bytes = 0
         self._thread_busy = True
-        loop.run_in_executor(None, _remove, directory, names).add_done_callback(self._finish)
+        start_in_thread(_remove, directory, names).add_done_callback(self._finish)
 
     def _finish(self, done: "asyncio.Future[None]") -> None:
         self._thread_busy = False

@@ -11,6 +11,7 @@ from prism_cli.bench import report
 from prism_cli.bench.daemons import DaemonMeter, Usage
 from prism_cli.bench.episodes import Episodes, Tally
 from prism_cli.bench.figures import Outcome, Round, latencies_ms
+from prism_contract.threads import run_in_thread
 
 
 class Windows:
@@ -43,9 +44,9 @@ class Windows:
                 try:
                     await asyncio.wait([task], timeout=window_s)
                 finally:
-                    usage = await asyncio.to_thread(self._meter.take_usage)
+                    usage = await run_in_thread(self._meter.take_usage)
                     is_last = task.done()
-                    await asyncio.to_thread(show, self._end_window(usage))
+                    await run_in_thread(show, self._end_window(usage))
 
     def _end_window(self, usage: Mapping[str, Usage]) -> str:
         tally = self._episodes.take_tally()

@@ -20,6 +20,7 @@ from prism_cli.docker.tar import read_tar, rewrite, spooled
 from prism_client.aio.copying import CopyError, run_copy
 from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.threads import run_in_thread
 
 
 class AnonymousVolume:
@@ -134,5 +135,5 @@ def _exclude_paths(archive: AsyncIterator[bytes], paths: tuple[bytes, ...]) -> A
 
 async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
     file.seek(0)
-    while data := await asyncio.to_thread(file.read, CHUNK_BYTES_MAX):
+    while data := await run_in_thread(file.read, CHUNK_BYTES_MAX):
         yield data

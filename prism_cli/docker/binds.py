@@ -19,6 +19,7 @@ from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.streams.downloads import download
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError
+from prism_contract.threads import run_in_thread
 from prism_formats.archive.parts import Part
 
 #: Maximum number of concurrent calls for one mount.
@@ -86,7 +87,7 @@ class Bind:
 
     async def push(self) -> None:
         """Copy local changes to the sandbox. The next call retries files that have failed."""
-        local = await asyncio.to_thread(self._local.scan, self._is_hidden)
+        local = await run_in_thread(self._local.scan, self._is_hidden)
         if "" not in local or local[""].kind != self._kind:
             raise ClientError("it was removed or replaced")
         removed, changed = _compare(self._local_state, local)
@@ -172,7 +173,7 @@ class Bind:
         if "" not in remote or remote[""].kind != self._kind:
             # A real mount can be neither removed nor replaced.
             return
-        removed, changed = await asyncio.to_thread(_compare, self._remote_state, remote, problems)
+        removed, changed = await run_in_thread(_compare, self._remote_state, remote, problems)
         # First remove the files that block new paths. Other deleted files may have been renamed, so
         # they stay until all copies have arrived.
         replaced = removed & remote.keys()
@@ -255,11 +256,11 @@ class Bind:
                     if known is not None and known == self._local.find(path):
                         self._local.remove(path)
 
-        await asyncio.to_thread(remove)
+        await run_in_thread(remove)
 
     async def _download(self, path: str, entry: Entry) -> None:
         if entry.kind != FILE:
-            await asyncio.to_thread(self._local.put, path, entry)
+            await run_in_thread(self._local.put, path, entry)
         else:
             request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote_path(path))
             parts = download(
@@ -285,7 +286,7 @@ class Bind:
                     return
                 copy.seek(0)
                 try:
-                    await asyncio.to_thread(self._local.put, path, entry, copy)
+                    await run_in_thread(self._local.put, path, entry, copy)
                 except OSError:
                     # A partly written file must not count as a newer change by the user.
                     if (written := self._local.find(path)) != current:

@@ -22,6 +22,7 @@ from prism_contract.errors import (
     UnauthenticatedError,
 )
 from prism_contract.limits import AMOUNT_MAX
+from prism_contract.threads import run_in_thread
 from prism_control.calls import validation
 from prism_control.calls.context import wait_for_writes
 from prism_control.calls.forward import Context, Forwarder, accept_missing, time_left_s
@@ -258,7 +259,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         await wait_for_writes(self._view.read_barrier, time_left_s(context))
         records = iter(self._view.backup())
         contents: cluster_pb2.BackupContents | None = _contents(self._view.machine())
-        while (data := await asyncio.to_thread(next, records, None)) is not None:
+        while (data := await run_in_thread(next, records, None)) is not None:
             yield cluster_pb2.BackupResponse(data=data, contents=contents)
             contents = None
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from prism_contract.threads import run_in_thread
 from prism_control.driver.interfaces import Disk, StateMachine
 from prism_control.raft.core import Core
 from prism_control.raft.membership.configuration import VOTERS_MAX
@@ -109,11 +110,11 @@ class Compactor:
         """
         logger.info("installing snapshot %d of another member", meta.index)
         chunks = self._snapshots.read(meta.index)
-        activate = await asyncio.to_thread(self._machine.restore, chunks)
+        activate = await run_in_thread(self._machine.restore, chunks)
         activate()
         self._core.applied(meta.index)
         self._bytes_since = 0
-        await asyncio.to_thread(self._snapshots.prune, meta.index)
+        await run_in_thread(self._snapshots.prune, meta.index)
 
     async def run(self, tasks: asyncio.TaskGroup) -> None:
         """Compact the log behind finished snapshots, and start a new snapshot if one is due.
@@ -152,7 +153,7 @@ class Compactor:
     async def _write(self, meta: SnapshotMeta, encode: Callable[[], Iterable[bytes]]) -> None:
         started = time.perf_counter()
         try:
-            self.snapshot_bytes = await asyncio.to_thread(
+            self.snapshot_bytes = await run_in_thread(
                 lambda: self._snapshots.write(meta.index, with_pauses(encode()))
             )
         except OSError as error:
@@ -177,7 +178,7 @@ class Compactor:
         self._core.snapshot_saved(meta)
         self._core.compact(first_kept - 1)
         # In the background: a filesystem may take 20 ms to free 30 MB.
-        tasks.create_task(asyncio.to_thread(self._snapshots.prune, meta.index))
+        tasks.create_task(run_in_thread(self._snapshots.prune, meta.index))
 
     def _first_kept(self, index: int) -> int:
         """Return the index of the first trailing entry to keep behind the snapshot at `index`."""

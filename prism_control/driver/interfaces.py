@@ -1,11 +1,11 @@
 """The components that the driver works with. The simulator and tests replace them."""
 
-import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
 from prism_contract.errors import PrismError
+from prism_contract.threads import start_in_thread
 from prism_control.raft.types import Message
 from prism_control.state.commands import Proposal
 
@@ -20,7 +20,7 @@ class Disk:
 
     async def run(self, function: Callable[..., T], *args: Any) -> T:
         """Call `function(*args)` after all earlier jobs; return its result or raise its error."""
-        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *args)
+        return await start_in_thread(function, *args, pool=self._thread)
 
     def close(self) -> None:
         """Wait until the running job is done, then end the thread."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from prism_contract.rpc.channels import ChannelPool
+from prism_contract.threads import run_in_thread
 from prism_control.batching.batcher import Batcher
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.clock import TICK_S
@@ -200,10 +201,10 @@ async def load_core(
         CorruptStoreError: The log or the snapshot is damaged.
     """
     started = time.perf_counter()
-    stored = await asyncio.to_thread(store.load)
+    stored = await run_in_thread(store.load)
     if stored.snapshot.index:
         chunks = snapshots.read(stored.snapshot.index)
-        activate = await asyncio.to_thread(replica.restore, chunks)
+        activate = await run_in_thread(replica.restore, chunks)
         activate()
     snapshots.prune(stored.snapshot.index, newer=True)
     core = Core(

@@ -18,6 +18,7 @@ from prism.raft.v1 import raft_pb2, raft_pb2_grpc
 from prism_contract.errors import DiskFullError, InvalidArgumentError
 from prism_contract.rpc import channels
 from prism_contract.rpc.status import from_rpc_error
+from prism_contract.threads import run_in_thread
 from prism_control.metrics import SnapshotMetrics
 from prism_control.raft.types import MemberId, SnapshotMeta, SnapshotRequest
 from prism_control.storage.errors import CorruptStoreError
@@ -88,7 +89,7 @@ async def send_snapshot(
     try:
         # Open the file first: it may be deleted at any time, once there is a newer snapshot.
         with path.open("rb") as file:
-            size, crc = await asyncio.to_thread(_size_and_crc, file)
+            size, crc = await run_in_thread(_size_and_crc, file)
             identity = SnapshotIdentity(meta.index, meta.term, size, crc)
             transfer = _Transfer(
                 term=term,
@@ -170,7 +171,7 @@ async def _chunks(
     begin = offset
     first = True
     while True:
-        data = await asyncio.to_thread(os.pread, transfer.file.fileno(), _CHUNK_BYTES, offset)
+        data = await run_in_thread(os.pread, transfer.file.fileno(), _CHUNK_BYTES, offset)
         if not data and not first:
             return
         chunk = raft_pb2.InstallSnapshotRequest(
@@ -217,19 +218,19 @@ async def receive_snapshot(
     sender = check_hello(first.hello)
     meta = wire.decode_snapshot_meta(first.meta)
     identity = SnapshotIdentity(meta.index, meta.term, first.size_bytes, first.file_crc32c)
-    incoming = await asyncio.to_thread(store.receive, identity)
+    incoming = await run_in_thread(store.receive, identity)
     try:
         await _write_chunk(first, incoming.write)
         async for request in requests:
             await _write_chunk(request, incoming.write)
-        await asyncio.to_thread(store.finish, incoming)
+        await run_in_thread(store.finish, incoming)
     except OutOfOrderError as error:
         raise InvalidArgumentError(f"snapshot {meta.index}: {error}") from None
     except CorruptStoreError as error:
-        await asyncio.to_thread(store.discard, incoming)
+        await run_in_thread(store.discard, incoming)
         raise InvalidArgumentError(str(error), reason="CORRUPT_SNAPSHOT") from None
     except OSError as error:
-        await asyncio.to_thread(store.discard, incoming)
+        await run_in_thread(store.discard, incoming)
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise DiskFullError(
@@ -250,4 +251,4 @@ async def _write_chunk(
 ) -> None:
     if google_crc32c.value(request.data) != request.crc32c:
         raise InvalidArgumentError(f"snapshot chunk at {request.offset}: wrong checksum")
-    await asyncio.to_thread(write, request.offset, request.data)
+    await run_in_thread(write, request.offset, request.data)

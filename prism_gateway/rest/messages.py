@@ -1,6 +1,5 @@
 """Converts between JSON or query parameters and protobuf messages."""
 
-import asyncio
 import base64
 import contextlib
 import functools
@@ -19,6 +18,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import shorten
 from prism_contract.numerals import parse_decimal, parse_integer
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import loop_turns
 from prism_gateway.json_limits import parse_json
 from prism_gateway.responses import LARGE_BYTES
@@ -110,7 +110,7 @@ async def convert(size: int, function: Callable[[], Result]) -> Result:
         return function()
     payer = loop_turns.payer.get()
     async with contextlib.nullcontext() if payer is None else payer.large_message:
-        return await asyncio.get_running_loop().run_in_executor(_converter, function)
+        return await run_in_thread(function, pool=_converter)
 
 
 def read_json(body: bytes | str, message: Message) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 from prism_agent.data.chunks.blob import INDEX, Blob, read_chunk
 from prism_agent.data.chunks.store import ChunkStore
 from prism_contract.errors import PrismError
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class Scrubber:
     async def _keep_watching(self) -> None:
         reported = set[str]()
         while True:
-            if damaged := await asyncio.to_thread(self._find_damaged, self._complete()):
+            if damaged := await run_in_thread(self._find_damaged, self._complete()):
                 damaged &= self._complete()  # the others were removed meanwhile
             for blob_id in damaged - reported:
                 logger.error("the disk has damaged or lost chunks", extra={"blob": blob_id})
@@ -105,14 +106,14 @@ class Scrubber:
     async def _keep_scrubbing(self) -> None:
         while True:
             await asyncio.sleep(_SCRUB_INTERVAL_S)
-            for _, blob_id in await asyncio.to_thread(self._find_due, self._complete()):
+            for _, blob_id in await run_in_thread(self._find_due, self._complete()):
                 with contextlib.suppress(OSError, ValueError):  # `_find_damaged` looks at it next
-                    blob = await asyncio.to_thread(Blob, f"{self._blobs}/{blob_id}")
+                    blob = await run_in_thread(Blob, f"{self._blobs}/{blob_id}")
                     for start in range(0, blob.index.count, _BATCH_CHUNKS):
-                        await asyncio.to_thread(_scrub, blob, start)
+                        await run_in_thread(_scrub, blob, start)
                         count = min(_BATCH_CHUNKS, blob.index.count - start)
                         await asyncio.sleep(_PAUSE_S * count / _BATCH_CHUNKS)
-                    await asyncio.to_thread(os.utime, f"{blob.path}/{INDEX}")
+                    await run_in_thread(os.utime, f"{blob.path}/{INDEX}")
                 self._intact_ns.pop(blob_id, None)
 
     def _find_due(self, blob_ids: set[str]) -> list[tuple[float, str]]:

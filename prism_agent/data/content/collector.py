@@ -16,7 +16,7 @@ from prism_agent.data.content.database import Key
 from prism_agent.data.content.kind import Kind
 from prism_agent.data.content.leases import Lease, Leases
 from prism_agent.data.content.records import Records
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -163,7 +163,7 @@ class Collector:
     async def _shrink(self, blobs: Collection[str], work: Callable[[], _Result]) -> _Result:
         self._shrinking = blobs
         try:
-            return await join_thread(asyncio.get_running_loop().run_in_executor(None, work))
+            return await run_in_thread(work)
         finally:
             self._shrinking = ()
 

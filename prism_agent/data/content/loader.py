@@ -18,6 +18,7 @@ from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.content.records import Records
 from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import PrismError
+from prism_contract.threads import start_in_thread
 from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
@@ -79,7 +80,7 @@ class Loader:
 
     def run(self, work: Callable[..., _Result], *arguments: object) -> asyncio.Future[_Result]:
         """Run a function that may wait for sources, in a thread. Cancelling does not stop it."""
-        return asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+        return start_in_thread(work, *arguments, pool=self._threads)
 
     def run_ahead(self, work: Callable[..., None], *arguments: object) -> None:
         """Start work for which nobody waits. Its errors are ignored. Thread-safe."""

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from prism_agent.data.content.database import Database, Key, Record
 from prism_agent.storage.directory import sync_path
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -149,7 +149,7 @@ class Records:
         """Let all committed changes survive a crash of the machine."""
         if self._flushed < self._begun:
             ended = self._ended
-            await asyncio.to_thread(self._database.flush)
+            await run_in_thread(self._database.flush)
             self._flushed = max(self._flushed, ended)
 
     async def sync(self) -> None:
@@ -158,7 +158,7 @@ class Records:
         due_s = self._sync_due_s
         self._sync_due_s = math.inf
         try:
-            await asyncio.to_thread(sync_path, self._directory)
+            await run_in_thread(sync_path, self._directory)
         except BaseException:
             self._sync_due_s = min(self._sync_due_s, due_s)
             raise
@@ -209,5 +209,4 @@ class Records:
             self._uses = {key: it for key, it in self._uses.items() if uses.get(key) != it}
 
     async def _in_thread(self, work: Callable[..., _Result], *arguments: object) -> _Result:
-        loop = asyncio.get_running_loop()
-        return await join_thread(loop.run_in_executor(self._thread, work, *arguments))
+        return await run_in_thread(work, *arguments, pool=self._thread)

@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
@@ -18,6 +19,7 @@ from prism_agent.data.content.loader import Loader
 from prism_agent.data.content.records import Records
 from prism_contract.errors import StartupError
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 
 #: How long a read or a snapshot waits for an eviction. The event loop may itself wait for them.
 _ROOM_TIMEOUT_S: Final = 10.0
@@ -66,7 +68,7 @@ class ContentStore:
     async def __aenter__(self) -> Self:
         """Recover, and serve the chunk servers. Raises a StartupError."""
         try:
-            await asyncio.to_thread(self.recover)
+            await run_in_thread(self.recover)
         except OSError as error:
             raise StartupError(
                 f"--data-dir: {self.directory}: {error.strerror}: see docs/operations/storage.md"
@@ -79,8 +81,8 @@ class ContentStore:
     async def __aexit__(self, *_: object) -> None:
         """Stop all transfers. Sandboxes keep their mounts."""
         is_needed = any(it.names_in_use() or any(it.blobs_in_use()) for it in self.kinds.values())
-        await asyncio.to_thread(self.loader.close)
-        await asyncio.to_thread(self.mounts.close, is_needed=is_needed)
+        await run_in_thread(self.loader.close)
+        await run_in_thread(partial(self.mounts.close, is_needed=is_needed))
         await self.records.close()
 
     async def run(self) -> None:

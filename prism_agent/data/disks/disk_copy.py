@@ -4,7 +4,6 @@ On a file system that can share blocks (XFS with reflink, Btrfs), a copy takes m
 space only for what is changed later. On others the data is copied.
 """
 
-import asyncio
 import errno
 import fcntl
 import os
@@ -17,7 +16,7 @@ from typing import Final, TypeVar
 from prism_agent.storage.directory import bytes_above_reserve
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.limits import MIB
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_formats.archive.system import system
 
 #: ioctl request for a reflink, from <linux/fs.h>.
@@ -42,8 +41,7 @@ async def run_copy(
         waits_for_guest: Whether the copy waits for a running virtual machine.
     """
     threads = _machine_threads if waits_for_guest else _threads
-    copying = asyncio.get_running_loop().run_in_executor(threads, copy)
-    return await join_thread(copying, stop.set)
+    return await run_in_thread(copy, pool=threads, stop=stop.set)
 
 
 def remove_disk(path: Path) -> None:

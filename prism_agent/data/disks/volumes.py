@@ -25,6 +25,7 @@ from prism_agent.linux import loop_device
 from prism_agent.linux.cgroups import read_number
 from prism_agent.linux.mounts import create_mount
 from prism_agent.storage.journal import is_safe_id
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -223,7 +224,7 @@ async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -
     problem = None
     while True:
         try:
-            is_done = await asyncio.to_thread(volumes.release_unused)
+            is_done = await run_in_thread(volumes.release_unused)
         except OSError as error:
             if str(error) != problem:
                 problem = str(error)

@@ -29,6 +29,7 @@ from prism_agent.data.images.transfers import Transfer
 from prism_agent.data.workers.stopping import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import IMPORT_BASES_MAX, IMPORT_HEAD_BYTES
+from prism_contract.threads import run_in_thread
 
 #: Idle timeout: a client that sends nothing for this long loses its worker. It can resume later.
 _IDLE_TIMEOUT_S: Final = 300.0
@@ -52,7 +53,7 @@ async def find_bases(store: ImageStore, reference: str, last_version: str) -> li
     bases = []
     for layer in filter(None, layers):
         with contextlib.suppress(OSError):  # it was removed meanwhile, or is damaged
-            bases.append(await asyncio.to_thread(describe, layer.blob))
+            bases.append(await run_in_thread(describe, layer.blob))
     return bases
 
 
@@ -88,7 +89,7 @@ async def receive(
         transfer.check_quota(first.data_set_bytes)
         store.content.accounts.check_size(first.data_set_bytes)
         _hold_bases(store, transfer, name, first.bases)
-        bases = {each: await asyncio.to_thread(store.chunks.open, each) for each in first.bases}
+        bases = {each: await run_in_thread(store.chunks.open, each) for each in first.bases}
         transfer.on_break = keep_beginning
         loop = asyncio.get_running_loop()
         layer = await store.transfers.store(

@@ -1,6 +1,5 @@
 """Sends images of this node to clients, as archives, and to registries."""
 
-import asyncio
 import contextlib
 import hashlib
 import json
@@ -22,7 +21,7 @@ from prism_agent.data.workers.stopping import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import ImageName, parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 #: For zlib: 15 bits for the window, plus 16 for the header and trailer of gzip.
@@ -45,13 +44,12 @@ async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGener
         ImageError: The image cannot be read.
     """
     image = _require_image(store, reference)
-    loop = asyncio.get_running_loop()
     image = replace(image, reference=tag or image.reference)
     with store.keep(image), storing(image.reference):
         await store.complete(image)
         parts = _rechunk(_archive(store, store.record(image), image))
         with contextlib.closing(parts):
-            while data := await join_thread(loop.run_in_executor(None, next, parts, b"")):
+            while data := await run_in_thread(next, parts, b""):
                 yield data
 
 

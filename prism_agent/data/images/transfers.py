@@ -29,7 +29,7 @@ from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError
 from prism_agent.errors import first_exception
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join, run_in_thread
 
 #: Returns the archive of a layer, which can be compressed. It is called in a thread.
 OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
@@ -231,7 +231,7 @@ class Transfers:
                 raise damaged_image_error(name, f"a layer: {error}") from None
             except (asyncio.CancelledError, ImportBrokenError):
                 if transfer.on_break and draft.size_bytes:
-                    await join_thread(loop.create_task(self._keep_partial_upload(transfer, draft)))
+                    await join(loop.create_task(self._keep_partial_upload(transfer, draft)))
                 raise
             if digest not in ("", layer.digest):
                 raise damaged_image_error(name, "a layer has another digest")
@@ -239,11 +239,9 @@ class Transfers:
             lease.spaces[layer.blob] = lease.spaces.pop(draft.directory)
             accounts.check_share(name.owner, lease.spaces)
             transfer.indexed.add(layer.blob)
-            await join_thread(
-                loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)
-            )
+            await run_in_thread(self._chunks.keep, draft.directory, layer.blob)
         except BaseException:
-            await join_thread(loop.run_in_executor(None, self._chunks.remove, draft.directory))
+            await run_in_thread(self._chunks.remove, draft.directory)
             raise
         return layer
 
@@ -251,9 +249,9 @@ class Transfers:
         with contextlib.suppress(OSError, ValueError):  # then the client sends it again
             # If the archive has ended after one of its files, the worker has added metadata.
             size_bytes = draft.size_bytes if draft.content_bytes is None else draft.content_bytes
-            blob_id = await asyncio.to_thread(draft.finish, size_bytes)
+            blob_id = await run_in_thread(draft.finish, size_bytes)
             transfer.lease.hold(blob_id)
-            await asyncio.to_thread(self._chunks.keep, draft.directory, blob_id)
+            await run_in_thread(self._chunks.keep, draft.directory, blob_id)
             if transfer.on_break:
                 await transfer.on_break(Layer("", blob_id, size_bytes, draft.disk_bytes))
 

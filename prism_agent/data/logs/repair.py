@@ -12,6 +12,7 @@ from prism_agent.data.logs.replica import LocalReplica
 from prism_agent.data.logs.segment import damaged, is_authentic, is_pack, name_of
 from prism_agent.data.logs.targets import Target, in_store, on_disk
 from prism_contract.errors import PrismError
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -84,14 +85,14 @@ class Repairer:
     async def restore_missing(self) -> None:
         """Get the files back that have vanished from the disk, or were cut short."""
         wanted = self.log.files()
-        found = await asyncio.to_thread(self.replica.sizes)
+        found = await run_in_thread(self.replica.sizes)
         for number in (it for it, size in wanted.items() if found.get(it, 0) < size):
             await self.read(number)
 
     async def restore_all(self) -> None:
         """Get each file that some replica has, because the log's index cannot be read."""
         self.report(WHOLE_LOG)
-        numbers = {*await asyncio.to_thread(self.replica.sizes)}
+        numbers = {*await run_in_thread(self.replica.sizes)}
         for target in self._targets:
             with contextlib.suppress(PrismError, OSError):
                 numbers.update(await target.sizes())

@@ -42,6 +42,7 @@ from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
+from prism_contract.threads import run_in_thread, start_in_thread
 from prism_daemon_base.files import write_atomically
 from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.notifier import Notifier
@@ -198,8 +199,8 @@ class LogStore:
             try:
                 if self._bucket is not None and (lacking or is_short(self.directory)):
                     free = partial(free_files, frees_all=bool(lacking))
-                    await asyncio.get_running_loop().run_in_executor(
-                        STORE_THREADS, free, self.directory, self._bucket, writers
+                    await start_in_thread(
+                        free, self.directory, self._bucket, writers, pool=STORE_THREADS
                     )
                 for each in lacking:
                     each.lacks_room = False
@@ -308,7 +309,7 @@ class LogStore:
             async with self._turn_to_commit(found):
                 found.is_urgent.clear()
                 try:
-                    await asyncio.to_thread(log.commit)
+                    await run_in_thread(log.commit)
                 except OSError as error:
                     extra = {"log": log.id, "error": str(error)}
                     logger.warning("cannot commit a log", extra=extra)
@@ -437,7 +438,7 @@ class LogStore:
             self._open_writer(found, size_bytes_min)
         elif not isinstance(found.log, LogWriter):
             try:
-                await asyncio.to_thread(found.log.refresh, 0, size_bytes_min)
+                await run_in_thread(found.log.refresh, 0, size_bytes_min)
             except (PrismError, OSError):
                 return False
         return found.failure is None
@@ -512,7 +513,7 @@ class LogStore:
 
         loop = asyncio.get_running_loop()
         threads = STORE_THREADS if store else None
-        self._removals[key] = removal = loop.run_in_executor(threads, remove)
+        self._removals[key] = removal = start_in_thread(remove, pool=threads)
         removal.add_done_callback(lambda done: loop.call_later(_RESULT_KEPT_S, forget, done))
         return False
 
@@ -525,7 +526,7 @@ class LogStore:
             await _wait(found, lambda: found.order is not None, _ORDER_WAIT_S)
             if found.order is None or found.users > 1 or log.size_bytes:
                 raise WrongStateError("the leader has not told it of an empty log")
-            start = partial(asyncio.get_running_loop().run_in_executor, _DRAFT_WRITERS)
+            start = partial(start_in_thread, pool=_DRAFT_WRITERS)
             await run_stoppable(start, partial(write, log))
             # Otherwise a crash of the machine could leave a shorter copy, which looks complete.
             await start(log.commit)
@@ -551,7 +552,7 @@ class LogStore:
 
     async def list_received(self, log_id: str, epoch: int) -> steps_pb2.FileSizes:
         """Return the files of a replica. Raises a PrismError or an OSError."""
-        return encode_sizes(await asyncio.to_thread(self._receiving(log_id, epoch).replica.sizes))
+        return encode_sizes(await run_in_thread(self._receiving(log_id, epoch).replica.sizes))
 
     async def read_received(self, log_id: str, secret: bytes, number: int) -> bytes:
         """Return a file to a node with another replica. Raises a PrismError or an OSError."""
@@ -587,7 +588,7 @@ def in_thread(
 ) -> asyncio.Future[_Result]:
     """Run a function that reads a log. Cancelling does not stop it."""
     threads = _LOCAL_READERS if isinstance(log.replica, LocalReplica) else _REMOTE_READERS
-    return asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
+    return start_in_thread(work, *arguments, pool=threads)
 
 
 def _is_sent_or_failing(found: _OpenLog) -> bool:

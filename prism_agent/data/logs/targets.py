@@ -1,6 +1,5 @@
 """The other replicas of a log, as the node that sends the log sees them."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol, TypeVar
@@ -13,6 +12,7 @@ from prism_agent.data.logs.segment import is_pack
 from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.channels import ChannelPool
+from prism_contract.threads import start_in_thread
 
 #: Separate threads, so that an object store that hangs delays nothing else.
 STORE_THREADS: Final = ThreadPoolExecutor(pool_size(16), "log-store")
@@ -27,13 +27,13 @@ _Result = TypeVar("_Result")
 def on_disk(number: int, work: Callable[..., _Result], *arguments: object) -> Awaitable[_Result]:
     """Read, check or write a file of a log in a thread."""
     threads = _PACK_DISK_THREADS if is_pack(number) else None
-    return asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
+    return start_in_thread(work, *arguments, pool=threads)
 
 
 def in_store(number: int, work: Callable[..., _Result], *arguments: object) -> Awaitable[_Result]:
     """Like `on_disk`, for a file in the object store."""
     threads = _PACK_STORE_THREADS if is_pack(number) else STORE_THREADS
-    return asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
+    return start_in_thread(work, *arguments, pool=threads)
 
 
 class Target(Protocol):

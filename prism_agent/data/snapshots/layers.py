@@ -1,6 +1,5 @@
 """Saves the disks of sandboxes as layers, and gives layers to sandboxes (docs/adr/0181)."""
 
-import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +25,7 @@ from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRun
 from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import MIB
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.fairness import SharedSlots
 
 #: Memory limit for all savers, which may be in the same worker. Eviction is LRU.
@@ -240,8 +239,7 @@ class SnapshotLayers:
         if source.is_of_guest:  # a guest can be slow on purpose, and must delay no other sandbox
             return await run_copy(work, source.stop, waits_for_guest=True)
         async with self._save_threads.turn(owner), self._save_turns.turn(owner, _TURN_S):
-            saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
-            return await join_thread(saving, source.stop.set)
+            return await run_in_thread(work, pool=self._readers, stop=source.stop.set)
 
     async def save_tree(self, owner: str, save: Callable[[], _Result]) -> _Result:
         """Run a function that ends with `Levels.save_tree`, in the turn of a project."""

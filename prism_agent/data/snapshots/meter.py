@@ -20,6 +20,7 @@ from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -117,7 +118,7 @@ class SnapshotMeter:
                     work = partial(
                         JobRunner(owner).call, _measure, self._store.layers.chunks, owner, data
                     )
-                    new, took_s = await asyncio.to_thread(work)
+                    new, took_s = await run_in_thread(work)
                 except (OSError, WorkerLostError) as error:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
                     continue

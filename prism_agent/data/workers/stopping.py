@@ -8,7 +8,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join
 
 _Result = TypeVar("_Result")
 
@@ -60,4 +60,4 @@ async def run_stoppable(
     context = copy_context()
     context.run(stop_of_thread.set, stop)
     running: asyncio.Future[_Result] = start(partial(context.run, work))
-    return await join_thread(running, stop.set)
+    return await join(running, stop.set)

@@ -1,6 +1,5 @@
 """Writes the CA bundle of a sandbox: the certificate authorities that its programs trust."""
 
-import asyncio
 import logging
 from pathlib import Path
 from typing import Final
@@ -9,6 +8,7 @@ from prism_agent.guest.files.base import Files
 from prism_agent.network.proxy.trust import CERTIFICATES, TRUST_DIRECTORY, trust_files
 from prism_contract.downloads import Mode
 from prism_contract.errors import NotServedError, PrismError
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ async def write_certificates(files: Files, proxy_ca: bytes, image_bundle: str, m
         if public := await _read(files, path):
             break
     else:  # the image has no certificates: use the node's bundle
-        public = await asyncio.to_thread(_read_node_bundle)
+        public = await run_in_thread(_read_node_bundle)
     await files.make_directory(TRUST_DIRECTORY, True, 0o755)
     for path, content in trust_files(proxy_ca + public, mode).items():
         file = await files.create(path)

@@ -9,6 +9,7 @@ from typing import Final
 
 from prism_agent.errors import StartError
 from prism_agent.linux.devices.cdi import Edits, find_devices
+from prism_contract.threads import run_in_thread
 
 #: How often the files are read again. They change when a driver is installed or a device is lost.
 _INTERVAL_S: Final = 5.0
@@ -43,7 +44,7 @@ class DevicePool:
         while self._directories:
             await asyncio.sleep(_INTERVAL_S)
             before = self.counts()
-            await asyncio.to_thread(self.refresh)
+            await run_in_thread(self.refresh)
             if (counts := self.counts()) != before:
                 on_change(counts)
 

@@ -24,7 +24,7 @@ from prism_agent.network.downloads.responses import (
 from prism_agent.turns import ProjectWork
 from prism_contract.errors import QuotaExceededError, WrongStateError
 from prism_contract.image_names import project_of_owner, split_owner
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 
 #: Fetches the image of a version from other nodes. The image's data may be fetched later.
@@ -136,7 +136,7 @@ class Recording:
         """Run a function that may wait for other nodes, within the owner's share of the threads."""
         work = ProjectWork(project_of_owner(self._owner))
         async with self._images.loader.turn(self._owner):
-            return await join_thread(self._images.loader.run(work.run, step), work.stop)
+            return await join(self._images.loader.run(work.run, step), work.stop)
 
     def _read(self, recorded: Recorded, start: int, end: int) -> Iterator[bytes]:
         fetcher = self._images.fetcher

@@ -23,6 +23,7 @@ from prism_agent.network.proxy.store_link import Head
 from prism_agent.turns import run_for
 from prism_contract.downloads import Downloads, Mode
 from prism_contract.image_names import project_of_owner, split_owner
+from prism_contract.threads import run_in_thread, start_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -205,7 +206,7 @@ class ResponseCache:
 
     async def recover(self) -> list[CachedResponse]:
         """Return the responses that earlier agent processes have not saved in their recordings."""
-        records = await asyncio.to_thread(self._records.load, _UNSAVED)
+        records = await run_in_thread(self._records.load, _UNSAVED)
         return [*filter(None, map(self._from_record, records))]
 
     def find(self, scope: str, key: str) -> CachedResponse | None:
@@ -274,7 +275,7 @@ class ResponseCache:
         if answer.draft is not None:
             remove = self._content.chunks.remove
             directory = answer.draft.directory
-            asyncio.get_running_loop().run_in_executor(None, remove, directory)
+            start_in_thread(remove, directory)
 
     @contextlib.contextmanager
     def holding(self, answer: CachedResponse) -> Iterator[None]:

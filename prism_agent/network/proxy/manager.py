@@ -31,7 +31,8 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Mode
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB, project_limit
-from prism_daemon_base.cancellation import join_thread, raise_if_cancelled
+from prism_contract.threads import run_in_thread
+from prism_daemon_base.cancellation import raise_if_cancelled
 from prism_daemon_base.helper_log import HelperLog
 
 logger = logging.getLogger(__name__)
@@ -245,8 +246,7 @@ class _ProjectProxy:
         own, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with own:
             with child:
-                loop = asyncio.get_running_loop()
-                process = await join_thread(loop.run_in_executor(None, _start, child, errors))
+                process = await run_in_thread(_start, child, errors)
             try:
                 with (
                     os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
@@ -258,7 +258,7 @@ class _ProjectProxy:
                 while self._answers:
                     if connection := self._answers.pop()[1]:
                         connection.close()
-                await asyncio.to_thread(process.wait)
+                await run_in_thread(process.wait)
 
     def _requests_bytes(self) -> int:
         return len(self.requests) * _REQUEST_BYTES

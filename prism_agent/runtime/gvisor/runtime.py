@@ -51,7 +51,7 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_contract.limits import MIB, PROCESSES_DEFAULT
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.seccomp import Rule
 
@@ -210,10 +210,8 @@ class GvisorRuntime(CgroupRuntime):
         runtime_state.cgroup = record.sandbox_id
         # Write the record first: a restarted agent needs it to find the cgroup and the mounts.
         self._journal.save(record)
-        loop = asyncio.get_running_loop()
-        launching = loop.run_in_executor(None, self._launch, record, spec, disks)
         try:
-            launcher = await join_thread(launching)
+            launcher = await run_in_thread(self._launch, record, spec, disks)
             return await self._wait_until_started(record, launcher, disks.start_timeout_s)
         except (OSError, RecursionError) as error:
             # RecursionError: An attacker who controlled the sandbox's kernel may have created more
@@ -395,7 +393,7 @@ class GvisorRuntime(CgroupRuntime):
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Change the limits of the sandbox's cgroup, and the sizes of its file systems."""
         self.limit_cpu(record, spec)  # first, because other limits can be refused
-        await asyncio.to_thread(self._resize, record, limits_with_defaults(spec))
+        await run_in_thread(self._resize, record, limits_with_defaults(spec))
 
     def _resize(self, record: Record, limits: sandbox_pb2.Limits) -> None:
         if limits.memory_bytes < _MEMORY_BYTES_MIN:

@@ -1,6 +1,5 @@
 """The guest of the runtime `namespaces`. Its processes are processes of the node."""
 
-import asyncio
 import contextlib
 import os
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from prism_agent.linux.process_times import ProcessTimes
 from prism_agent.linux.user_namespace import FIRST_ID
 from prism_agent.runtime.guest import CpuFootprint, ExecChannel, ExecFiles
 from prism_agent.runtime.process_guest import ProcessGuest, SandboxLocation
+from prism_contract.threads import run_in_thread
 
 
 class NamespaceGuest(ProcessGuest):
@@ -41,7 +41,7 @@ class NamespaceGuest(ProcessGuest):
 
     async def kill_programs(self) -> None:
         """Kill all processes in the sandbox's PID namespace, except for the supervisor."""
-        await asyncio.to_thread(kill_programs, self._process)
+        await run_in_thread(kill_programs, self._process)
 
     def files_bytes(self) -> int:
         """Return the used space of its disk; 0 on a node without root, where it has none."""

@@ -22,6 +22,7 @@ from prism_agent.runtime.namespaces.sandbox_directory import (
 )
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.names import generate_id
+from prism_contract.threads import run_in_thread, start_in_thread
 
 #: Delay between a start and the refill. Most starts are finished by then and are not slowed down.
 _REFILL_DELAY_S: Final = 0.02
@@ -164,7 +165,7 @@ class PreallocatedResources:
     def _start_refill(self) -> None:
         self._timer = None
         if self._refilling is None or self._refilling.done():
-            self._refilling = asyncio.get_running_loop().run_in_executor(None, self._create_missing)
+            self._refilling = start_in_thread(self._create_missing)
 
     def _create_missing(self) -> None:
         # Ignore errors: the next start creates what is missing, and reports why it fails.
@@ -204,9 +205,9 @@ class PreallocatedResources:
         if self._disk >= 0:
             os.close(self._disk)
             self._disk = -1
-        await asyncio.to_thread(remove_tree, self._directory)
+        await run_in_thread(remove_tree, self._directory)
         while self._cgroups is not None and self._ready_cgroups:
-            await asyncio.to_thread(self._cgroups.remove, self._ready_cgroups.popleft())
+            await run_in_thread(self._cgroups.remove, self._ready_cgroups.popleft())
 
 
 def _create_cgroup(cgroups: Cgroups, name: str) -> None:

@@ -57,7 +57,7 @@ from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.seccomp import number_of
 
@@ -169,10 +169,8 @@ class NamespaceRuntime(CgroupRuntime):
         limits = limits_with_defaults(spec)
         start = Start(record, limits, disks, devices, self._choose_cgroup(record, limits))
         record.boot_id = boot_id()
-        loop = asyncio.get_running_loop()
-        launching = loop.run_in_executor(None, self._launch, start)
         try:
-            with await join_thread(launching) as pid_pipe:
+            with await run_in_thread(self._launch, start) as pid_pipe:
                 pid = int(await _read_answer(pid_pipe, disks.start_timeout_s))
         except OSError as error:
             raise StartError(str(error)) from None
@@ -316,13 +314,13 @@ class NamespaceRuntime(CgroupRuntime):
             raise OSError(errno.EOPNOTSUPP, text)
         self.limit_cpu(record, spec)  # first, because a memory limit can be refused
         limits = limits_with_defaults(spec)
-        await asyncio.to_thread(
+        await run_in_thread(
             self._cgroups.set_limits, RuntimeState(record).cgroup, cgroup_limits(limits)
         )
-        await asyncio.to_thread(_resize_shared_memory, record, shared_memory_bytes(limits))
+        await run_in_thread(_resize_shared_memory, record, shared_memory_bytes(limits))
         if Capability.DISK in self.capabilities:
             directory = self._journal.directory(record.sandbox_id)
-            await asyncio.to_thread(resize_files, directory, limits)
+            await run_in_thread(resize_files, directory, limits)
 
     # ── kill ──
 
@@ -388,7 +386,7 @@ class NamespaceRuntime(CgroupRuntime):
 
         This includes cgroups and mounts of the gVisor runtime.
         """
-        return await asyncio.to_thread(self._sweep, keep)
+        return await run_in_thread(self._sweep, keep)
 
     def _sweep(self, keep: set[str]) -> list[str]:
         removed: list[str] = []

@@ -13,6 +13,7 @@ from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.user import become_user
 from prism_agent.turns import ProjectWork
 from prism_contract.errors import SandboxGoneError
+from prism_contract.threads import start_in_thread
 from prism_formats.checkpoints import StoppedError
 
 _Parameters = ParamSpec("_Parameters")
@@ -75,12 +76,11 @@ class FileCall:
         """
         if self._closing is not None:
             raise SandboxGoneError(self._end_reason)
-        loop = asyncio.get_running_loop()
         try:
-            return await loop.run_in_executor(
-                self._executor,
+            return await start_in_thread(
                 self._work.run,
                 lambda: self._run_in_thread(work, *arguments, **named),
+                pool=self._executor,
             )
         except StoppedError:
             raise SandboxGoneError(self._end_reason) from None
@@ -146,9 +146,8 @@ class FileCall:
             self._work.stop()
             # Stop before the thread closes the descriptor, whose number may be reused at once.
             self._stop_waiting()
-            loop = asyncio.get_running_loop()
             # Close the files in the thread, after its last function, since only it may use them.
-            self._closing = loop.run_in_executor(self._executor, self._work.run, self._close)
+            self._closing = start_in_thread(self._work.run, self._close, pool=self._executor)
             self._executor.shutdown(wait=False)
             self.at_end.close()
         return asyncio.shield(self._closing)

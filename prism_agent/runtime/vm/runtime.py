@@ -64,7 +64,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_contract.limits import MIB
 from prism_contract.numerals import is_integer, parse_integer
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability, can_resume
 
 #: A library that is preloaded into QEMU, so that VMs can be saved and can share their memory.
@@ -254,10 +254,9 @@ class VmRuntime(CgroupRuntime):
         runtime_state.base = "" if not saved else DISK if source == disks.writable_disk else SHARED
         # Write the record first: a restarted agent needs it to find the cgroup.
         self._journal.save(record)
-        loop = asyncio.get_running_loop()
         launch = partial(self._launch, record, limits, disks, source, saved)
         try:
-            pid, settings = await join_thread(loop.run_in_executor(None, launch))
+            pid, settings = await run_in_thread(launch)
             if saved:
                 resume = partial(self._resume, record, source, saved, settings)
                 await run_copy(resume, threading.Event(), waits_for_guest=True)
@@ -438,7 +437,7 @@ class VmRuntime(CgroupRuntime):
         memory = self._memory(record)
         if memory is not None:
             with contextlib.suppress(OSError):  # after a failure the VM may hang, as any VM can
-                await asyncio.to_thread(memory.finish_save)
+                await run_in_thread(memory.finish_save)
         if find_saved(self._journal.directory(record.sandbox_id) / DISK):
             bridge.close()
             return None
@@ -463,7 +462,7 @@ class VmRuntime(CgroupRuntime):
                 "vm applies new limits of memory, processes and open files, and another number of "
                 "processors, only after a restart of the sandbox",
             )
-        await asyncio.to_thread(resize_files, self._journal.directory(record.sandbox_id), limits)
+        await run_in_thread(resize_files, self._journal.directory(record.sandbox_id), limits)
 
     def final_usage(self, record: Record) -> Usage:
         """Return the usage of the VM's cgroup, with the figures that the guest reports."""
@@ -528,9 +527,9 @@ class VmRuntime(CgroupRuntime):
         disk = self._journal.directory(record.sandbox_id) / DISK
         if runtime_state.has_guest_disk and record.phase is Phase.STOPPED:
             if runtime_state.pid:
-                await asyncio.to_thread(self._kill, record, remove=False)
+                await run_in_thread(partial(self._kill, record, remove=False))
             with contextlib.suppress(FileNotFoundError):
-                await asyncio.to_thread(restore_header, disk)
+                await run_in_thread(restore_header, disk)
         return True
 
     async def sweep(self, keep: set[str]) -> list[str]:

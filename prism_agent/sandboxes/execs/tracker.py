@@ -26,6 +26,7 @@ from prism_agent.sandboxes.execs.launch import LISTER
 from prism_agent.sandboxes.execs.meter import Meter
 from prism_agent.sandboxes.execs.table import ExecTable
 from prism_contract.errors import SandboxGoneError
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -316,7 +317,7 @@ class ExecTracker(ExecControl):
         if not self._ring_store.in_memory:
             return
         try:
-            await asyncio.to_thread(self._ring_store.move_output_to_disk)
+            await run_in_thread(self._ring_store.move_output_to_disk)
         except OSError as error:
             logger.warning(
                 "cannot free the memory of a failed sandbox",

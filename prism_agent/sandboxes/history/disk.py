@@ -29,6 +29,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_contract.errors import PrismError, SandboxGoneError, SandboxSavedError, WrongStateError
 from prism_contract.image_names import split_owner
+from prism_contract.threads import run_in_thread
 
 #: Polling interval for a sandbox whose processes are ending.
 _POLL_INTERVAL_S: Final = 0.01
@@ -89,7 +90,7 @@ class RecordedDisk:
             key = self._handle.record.disk_key
             source = SourceDisk(self._path, running.guest, threading.Event(), False, (), key)
             with contextlib.suppress(OSError):
-                return await asyncio.to_thread(tracker.is_unchanged, source)
+                return await run_in_thread(tracker.is_unchanged, source)
         return False
 
     async def check_readable(self) -> None:

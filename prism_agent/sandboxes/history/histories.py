@@ -27,6 +27,7 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.causes import HISTORY_UNREACHABLE
 from prism_contract.errors import StepPendingError
 from prism_contract.image_names import parse_step_name
+from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -256,6 +257,6 @@ class Histories:
 async def _unload(trackers: list[Tracking]) -> None:
     for each in reversed(trackers):
         try:
-            await asyncio.to_thread(each.unload)
+            await run_in_thread(each.unload)
         except Exception:  # a history must never end the agent
             logger.exception("cannot move a list of files to disk")

@@ -29,6 +29,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.texts import Programs, is_script, program_name, read_output
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.numerals import parse_integer
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.programs import MORE
 
@@ -180,7 +181,7 @@ async def _run_lister(execs: ExecManager, timeout_s: float, *arguments: str) -> 
             async with asyncio.timeout(timeout_s):
                 while _is_listing(lister):
                     await lister.changed.wait()
-            data, is_whole = await asyncio.to_thread(read_output, lister, RING_BYTES_MIN)
+            data, is_whole = await run_in_thread(read_output, lister, RING_BYTES_MIN)
         finally:
             execs.discard(lister)
         header = lister.header

@@ -64,7 +64,7 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, is_step_of, without_owner
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join, run_in_thread
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -324,7 +324,7 @@ class Recorder:
         """Wait until a recovery would find the listed calls. Raises like `wait_for_copies`."""
         if not self.calls.is_written:
             try:
-                await asyncio.to_thread(self.calls.write, self._open_log(), self.stream.id)
+                await run_in_thread(self.calls.write, self._open_log(), self.stream.id)
             except OSError as error:
                 text = f"the node cannot record the call: {error.strerror or error}"
                 raise WrongStateError(text, reason="NOT_REPLICATED") from None
@@ -733,7 +733,7 @@ class Recorder:
     async def _run_to_end(self, work: Callable[[], _Result]) -> _Result:
         """Finish even if cancelled: if its jobs were stopped, a step would lose its texts."""
         running = text_threads.run(self._project, work)
-        return await join_thread(asyncio.create_task(running))  # noqa: TID251 - always awaited
+        return await join(asyncio.create_task(running))  # noqa: TID251 - always awaited
 
     async def _find_programs(self) -> None:
         appender = self._appender

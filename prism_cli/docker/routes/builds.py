@@ -1,6 +1,5 @@
 """Builds images with Prism's builder. The responses imitate Docker's legacy builder."""
 
-import asyncio
 import json
 import tempfile
 from pathlib import Path
@@ -13,6 +12,7 @@ from prism_cli.docker.tar import read_tar, spooled
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
 from prism_contract.image_names import short_name
+from prism_contract.threads import run_in_thread
 from prism_formats.archive import local
 from prism_formats.dockerfile.parser import parse
 
@@ -49,7 +49,7 @@ async def build(engine: Engine, call: Call) -> None:
     with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
         root = Path(directory, "context")
         async with spooled(call.body()) as file:
-            dockerfile = await asyncio.to_thread(_unpack, file, root, call)
+            dockerfile = await run_in_thread(_unpack, file, root, call)
         await with_progress(engine, call, _build(engine, call, root, dockerfile, references))
 
 

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from prism_contract.threads import run_in_thread
 from prism_control.state.tokens import TokenTable
 
 logger = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ class LastUses:
         try:
             while True:
                 await asyncio.sleep(_SAVE_INTERVAL_S)
-                await asyncio.to_thread(self._save, dict(self.times_s))
+                await run_in_thread(self._save, dict(self.times_s))
         finally:
             self._save(dict(self.times_s))
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from prism_contract.errors import PrismError
 from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 from prism_control.archive import parts
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories import readers
@@ -145,11 +146,11 @@ class Archiver:
         is_all = len(rows) + len(self._postponed) >= len(finished)
         if not (episodes := await self._read_episodes(rows)):
             return
-        data = await asyncio.to_thread(parts.encode_part, episodes)
+        data = await run_in_thread(parts.encode_part, episodes)
         while len(data) > parts.PART_BYTES_MAX and len(episodes) > 1:
             episodes = episodes[: len(episodes) // 2]
             is_all = False
-            data = await asyncio.to_thread(parts.encode_part, episodes)
+            data = await run_in_thread(parts.encode_part, episodes)
         digest = parts.digest_of(data)
         items = tuple((it.row.id, it.row.version, len(it.row.pins)) for it in episodes)
         async with self._drafts.written(node, owner, data) as (log, witnesses):
@@ -176,7 +177,7 @@ class Archiver:
         for summary in found.values():
             summary.unsent_steps = summary.unsent_ms = 0
         summaries = encoded(found)
-        return await asyncio.to_thread(lambda: [episode_of(machine, it, summaries) for it in ready])
+        return await run_in_thread(lambda: [episode_of(machine, it, summaries) for it in ready])
 
     # ── freeing space ──
 
@@ -241,7 +242,7 @@ class Archiver:
     async def _expire(self, part: PartRow) -> None:
         try:
             data = await readers.read_part(self._api, part.id, part.digest)
-            remaining = await asyncio.to_thread(_remaining, part, data)
+            remaining = await run_in_thread(_remaining, part, data)
         except PrismError:
             self._failed_reads[part.id] = self._failed_reads.get(part.id, 0) + 1
             raise

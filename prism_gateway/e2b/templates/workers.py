@@ -17,6 +17,7 @@ import msgspec
 from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.process import NOBODY
@@ -126,7 +127,7 @@ class Workers:
             except TimeoutError:
                 raise _failed(f"it took longer than {TIME_S / 3600:g} hours") from None
             finally:
-                await asyncio.to_thread(directory.cleanup)
+                await run_in_thread(directory.cleanup)
 
 
 async def _run(

@@ -12,7 +12,7 @@ from types import SimpleNamespace as Fake
 
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join
 from tests.sim.data import channels, disk, outside, processes, system_calls
 from tests.sim.plane.loop import VirtualSecrets, VirtualTime
 
@@ -73,9 +73,7 @@ def _replacements(
         # No job may leave the process.
         "prism_agent.data.workers.runner": {"_shares": Fake(run=lambda _, work: work())},
         "prism_agent.sandboxes.": {
-            "text_threads": Fake(
-                run=lambda _, *call: join_thread(loop.run_in_executor(None, *call))
-            ),
+            "text_threads": Fake(run=lambda _, *call: join(loop.run_in_executor(None, *call))),
         },
         "prism_agent.data.logs.log": {"os": system_calls},
         "prism_agent.data.logs.new_chunks": {

@@ -2,12 +2,12 @@
 
 import asyncio
 
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.threads import join
 
 
 async def test_a_task_that_is_cancelled_twice_still_waits_for_its_thread() -> None:
     work = asyncio.get_running_loop().create_future()
-    task = work.get_loop().create_task(join_thread(work))
+    task = work.get_loop().create_task(join(work))
     for _ in range(10):
         await asyncio.sleep(0)
         assert task.cancel()

@@ -3,7 +3,6 @@
 `FairWorkerPool` shares the workers fairly among projects. All functions block.
 """
 
-import asyncio
 import fcntl
 import json
 import logging
@@ -26,6 +25,7 @@ from prism_agent.linux.project_processes import charged
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
+from prism_contract.threads import start_in_thread
 from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
@@ -257,6 +257,6 @@ class FairWorkerPool:
             named: Its keyword arguments.
         """
         async with self._slots.turn(project):
-            start = partial(asyncio.get_running_loop().run_in_executor, self._threads)
+            start = partial(start_in_thread, pool=self._threads)
             with working_for(project):
                 return await run_stoppable(start, partial(work, *arguments, **named))
