@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.check_style import problems
+from deploy.check_style import bare_thread_calls, problems
 
 
 @pytest.mark.parametrize(
@@ -41,3 +41,8 @@ def test_an_annotation_that_breaks_in_python_3_14_is_refused() -> None:
     source = "class Files:\n    def list(self) -> list[str]: ...\n"
     assert [number for number, _ in problems(source)] == [2]
     assert not list(problems(f"from __future__ import annotations\n{source}"))
+
+
+@pytest.mark.parametrize("source", ["asyncio.to_thread(f)", "partial(loop.run_in_executor, None)"])
+def test_a_thread_that_can_outlive_its_caller_is_refused(source: str) -> None:
+    assert len(list(bare_thread_calls(source))) == 1
