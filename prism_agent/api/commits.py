@@ -69,7 +69,7 @@ class Committer:
             changes: Instructions of a Dockerfile that change the settings of the image.
             settings: Settings of the new image, as JSON; if empty, keep those of the sandbox's
                 image.
-            exclude: Absolute paths in the sandbox whose changes are left out.
+            exclude: Normalized absolute paths in the sandbox whose changes are left out.
             size_bytes_max: The remaining quota of the project for this image; 0 means no limit.
             is_cache: Whether this node may evict the new image.
 
@@ -99,8 +99,9 @@ class Committer:
                         reason="IMAGE_IS_HOST",
                     )
                 stack.enter_context(store.keep(base))
+                base_config = store.read_config(base).decode(errors="replace")
                 config = await store.workers.run(
-                    name.owner, configure, store.read_config(base).decode(), changes, settings
+                    name.owner, configure, base_config, changes, settings
                 )
                 transfer.size_bytes_max = size_bytes_max
                 transfer.is_cache = is_cache
@@ -114,7 +115,7 @@ class Committer:
                         raise
                     text = f"the sandbox cannot be committed: {error.strerror}"
                     raise ImageError(text, metadata=BY_SANDBOX) from None
-                lease.spaces.clear()  # the transfer pays for the same files
+                lease.spaces.clear()  # the transfer's lease accounts for the same files
                 blobs = [blob_id for blob_id, _ in saved.layers]
                 runner = layers.runner_near(disk, name.owner)
                 read = partial(self._archive_from_layers, blobs, disk, base, exclude, runner)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import posixpath
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -14,9 +15,10 @@ from prism_agent.api.commits import Committer
 from prism_agent.api.pages import cut_page
 from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.images import data_sets, imports, sending
-from prism_agent.data.images.errors import ImageDiskFullError, RegistryError
+from prism_agent.data.images.errors import RegistryError
 from prism_agent.data.images.image import Image, StoredImage
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.images.transfers import storing
 from prism_agent.data.snapshots.messages import timestamp
 from prism_contract.downloads import parse_version
 from prism_contract.errors import (
@@ -168,7 +170,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         self._check_node(request.node)
         stored = self._find(request.image)
         image = self._to_proto(stored)
-        image.config_json = self._store.read_config(stored.image).decode()
+        image.config_json = self._store.read_config(stored.image).decode(errors="replace")
         return image
 
     async def DeleteImage(
@@ -208,6 +210,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         if first.bases or first.HasField("copy"):
             raise InvalidArgumentError("bases: only a data set can have them", field="bases")
         with (
+            storing("archive"),
             self._store.content.accounts.scratch(owner) as count,
             tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive,
         ):
@@ -231,21 +234,19 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.Image:
         """Make an image of the disk of a sandbox."""
         size = sum(map(len, (*request.changes, request.settings_json, *request.exclude)))
-        if (
-            max(len(request.changes), len(request.exclude)) > _CHANGES_MAX
-            or size > _COMMIT_BYTES_MAX
-        ):
-            raise InvalidArgumentError(
-                f"changes: there are {len(request.changes)}, and the request has {size >> 10} KiB; "
-                f"the maximum is {_CHANGES_MAX} with {_COMMIT_BYTES_MAX >> 10} KiB",
-                field="changes",
-            )
+        for field, items in (("changes", request.changes), ("exclude", request.exclude)):
+            if len(items) > _CHANGES_MAX or size > _COMMIT_BYTES_MAX:
+                raise InvalidArgumentError(
+                    f"{field}: there are {len(items)}, and the request has {size >> 10} KiB; "
+                    f"the maximum is {_CHANGES_MAX} with {_COMMIT_BYTES_MAX >> 10} KiB",
+                    field=field,
+                )
         stored = await self._committer.commit(
             request.sandbox,
             request.image,
             request.changes,
             request.settings_json,
-            request.exclude,
+            [posixpath.normpath(each) for each in request.exclude],
             request.size_bytes_max,
             is_cache=request.is_cache,
         )
@@ -287,25 +288,19 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         `count` is the callback of `Accounts.scratch`, which accounts for the disk space.
 
         Raises:
-            ImageDiskFullError: The disk is almost full, or the archive is larger than the space for
-                images.
+            OSError: The disk is almost full, or the archive is larger than the space for images.
         """
         size = checked_size = 0
-        try:
-            await run_in_thread(archive.write, data)
-            size += len(data)
-            async for request in requests:
-                await run_in_thread(archive.write, request.data)
-                size += len(request.data)
-                if size - checked_size >= _SPACE_CHECK_INTERVAL_BYTES:
-                    checked_size = size
-                    count(size)
-                    await self._store.content.collector.make_room(0)
-            await run_in_thread(archive.flush)
-        except OSError as error:
-            raise ImageDiskFullError(
-                f"image archive: it cannot be stored: {error.strerror}"
-            ) from None
+        await run_in_thread(archive.write, data)
+        size += len(data)
+        async for request in requests:
+            await run_in_thread(archive.write, request.data)
+            size += len(request.data)
+            if size - checked_size >= _SPACE_CHECK_INTERVAL_BYTES:
+                checked_size = size
+                count(size)
+                await self._store.content.collector.make_room(0)
+        await run_in_thread(archive.flush)
         return size
 
     def _find(self, reference: str) -> StoredImage:

@@ -1,13 +1,20 @@
-"""ImageService of an agent: how it streams the progress of a pull."""
+"""ImageService of an agent: the progress of a pull, imports and commits."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
+import pytest
 from prism.image.v1 import image_pb2 as pb
 
 from prism_agent.api.images import ImageService
 from prism_agent.data.content.progress import PullProgress
+from prism_agent.data.images.errors import ImageDiskFullError
+from prism_agent.data.images.image import ImageConfig
+from prism_agent.data.images.manifests import parse_config
+from prism_contract.errors import InvalidArgumentError, NotFoundError
 
 
 async def test_pull_can_end_while_its_progress_is_being_sent() -> None:
@@ -33,3 +40,38 @@ async def test_pull_can_end_while_its_progress_is_being_sent() -> None:
     service = ImageService(Mock(pull=pull, complete=AsyncMock()), ("n1", "name"), Mock())
     await service.PullImage(pb.PullImageRequest(image="snapshot://a"), Mock(write=write))
     assert written == [1, 2]
+
+
+async def test_an_import_reports_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing the file fails too, because its buffer still has data."""
+
+    async def requests() -> AsyncIterator[pb.ImportImageRequest]:
+        yield pb.ImportImageRequest(data=b"archive")
+
+    def open_full(**_: object) -> Any:
+        return Path("/dev/full").open("wb")
+
+    monkeypatch.setattr("tempfile.NamedTemporaryFile", open_full)
+    with pytest.raises(ImageDiskFullError):
+        await ImageService(MagicMock(), ("n1", "name"), Mock()).ImportImage(requests(), Mock())
+
+
+async def test_the_configuration_of_an_image_may_have_invalid_utf8() -> None:
+    data = b'{"author": "\xe9", "rootfs": {"diff_ids": ["sha256:%s"]}}' % (b"0" * 64)
+    image = Mock(digest=parse_config("app", data).digest, config=ImageConfig())
+    stored = Mock(image=image, content_digest="", references=[], size_bytes=0)
+    stored.configure_mock(created_s=0, last_used_s=0, in_use=False)
+    store = Mock(get=lambda _: stored, read_config=lambda _: data)
+    found = await ImageService(store, ("n1", "name"), Mock()).GetImage(pb.GetImageRequest(), Mock())
+    assert '"author": "\ufffd"' in found.config_json
+
+
+async def test_a_commit_normalizes_and_limits_its_excluded_paths() -> None:
+    commit = AsyncMock(side_effect=NotFoundError("no sandbox"))
+    service = ImageService(Mock(), ("n1", "name"), Mock(commit=commit))
+    request = pb.CommitSandboxRequest(exclude=["/a//b", "/a/./b/", "/c/../a/b"])
+    with pytest.raises(NotFoundError):
+        await service.CommitSandbox(request, Mock())
+    assert ["/a/b"] * 3 in commit.call_args.args
+    with pytest.raises(InvalidArgumentError, match="exclude: there are 1001"):
+        await service.CommitSandbox(pb.CommitSandboxRequest(exclude=["/a"] * 1001), Mock())
