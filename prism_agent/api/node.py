@@ -14,7 +14,7 @@ from prism_agent.api.health import Health
 from prism_agent.api.resources import Resources
 from prism_agent.data.disks.volumes import Volumes
 from prism_contract.errors import NotServedError, WrongStateError
-from prism_contract.threads import run_in_thread
+from prism_contract.threads import start_in_thread
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Time for the response of CrashNode to leave before the node falls silent.
@@ -81,7 +81,8 @@ class VolumeService(volume_pb2_grpc.VolumeServiceServicer):
         context: "grpc.aio.ServicerContext[Any, Any]",
     ) -> volume_pb2.ListVolumesResponse:
         """Return the ids and the used space of all volumes on this node, in one page."""
-        used_bytes = await run_in_thread(self._volumes.used_bytes)
+        # A file server can block the thread for ever. It only reads, so it is safe to abandon.
+        used_bytes = await start_in_thread(self._volumes.used_bytes)
         return volume_pb2.ListVolumesResponse(
             volumes=[
                 volume_pb2.Volume(id=volume_id, used_bytes=size)

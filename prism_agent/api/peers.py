@@ -60,8 +60,10 @@ class PeerCheck:
         peer = self._peers[key] = self._peers.pop(key, _Peer())
         if len(self._peers) > _PEERS_MAX:
             del self._peers[next(iter(self._peers))]
+        # Concurrent calls share one request. Otherwise their timeouts would add up.
+        must_ask = peer.is_admitted is None and not peer.lock.locked()
         async with peer.lock:
-            if peer.is_admitted is None or self._clock() >= peer.expires_s:
+            if must_ask or self._clock() >= peer.expires_s:
                 asked_s = self._clock()
                 request = agent_pb2.CheckPeerRequest(names=names, admission=admission)
                 if (answer := await self._ask(request)) is not None:

@@ -46,7 +46,7 @@ class StepSnapshots:
 
     Args:
         logs: Opens the replicas of logs.
-        opener: Gets what lies below a step.
+        opener: Fetches the image and the snapshot on which a step is based.
         store: Stores the snapshots.
         ask_leader: Calls FindImage for a reference. Blocks, and raises a PrismError.
     """
@@ -94,9 +94,7 @@ class StepSnapshots:
                 raise
             except (PrismError, OSError) as error:
                 errors.append(error)
-        if outage := next(filter(is_outage, errors), None):
-            raise outage if isinstance(outage, PrismError) else _unreachable(outage)
-        raise errors[0]
+        raise _choose_error(errors)
 
     async def _make(
         self,
@@ -199,7 +197,7 @@ class StepSnapshots:
                 return Location(self._readers(wanted, replica), tables)
             except (PrismError, OSError) as error:
                 errors.append(error)
-        raise errors[0]
+        raise _choose_error(errors)
 
     def _readers(self, wanted: steps_pb2.StepFiles, first: steps_pb2.Log) -> list[LogReader]:
         others = (it for it in (wanted.log, *wanted.other_logs) if it != first)
@@ -217,6 +215,13 @@ def _reporting_outage(find_source: Callable[[], StepSource | None]) -> Iterator[
         if is_outage(error) or source is None or source.outage_s < began_s:
             raise
         raise _unreachable(error) from None
+
+
+def _choose_error(errors: Sequence[PrismError | OSError]) -> PrismError | OSError:
+    """Return the error to raise after all replicas have failed. Prefer a temporary error."""
+    if outage := next(filter(is_outage, errors), None):
+        return outage if isinstance(outage, PrismError) else _unreachable(outage)
+    return errors[0]
 
 
 def _unreachable(error: PrismError | OSError) -> WrongStateError:

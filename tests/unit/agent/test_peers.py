@@ -1,5 +1,6 @@
 """How long an agent believes what the leader has said about another agent."""
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
@@ -19,6 +20,7 @@ class Leader:
 
     async def ask(self, _: object) -> bool | None:
         self.calls += 1
+        await asyncio.sleep(0)  # other calls arrive meanwhile
         return self.answer
 
 
@@ -45,3 +47,11 @@ async def test_without_a_leader_only_known_certificates_can_read() -> None:
             await leader.require([name], admission)
     leader.answer = True
     await leader.require(["b"], "1")
+
+
+async def test_concurrent_calls_share_one_unanswered_request() -> None:
+    leader = Leader(answer=None)
+    calls = (leader.require(["a"], "1") for _ in range(5))
+    errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert all(isinstance(each, NodeUnreachableError) for each in errors)
+    assert leader.calls == 1
