@@ -391,6 +391,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
     should_purge = flags.pop("purge")
     should_probe = flags.pop("probe")
+    if should_purge and should_probe:
+        raise InvalidArgumentError("--purge: cannot be used with --probe")
     if not (should_purge or should_probe):
         settings.check_private_paths()
     settings.hide_join_secrets()

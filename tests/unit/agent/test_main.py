@@ -26,6 +26,7 @@ from tests import needs
         (["--label=novalue"], "--label"),
         (["--runtime=docker"], "--runtime"),
         (["--dns-servers=dns.example"], "--dns-servers"),
+        (["--probe", "--purge", "--runtime=fake"], "--purge"),
         (["--nonsense"], "--nonsense"),
         (["--join-token=prism_abc", "--control=a:1"], "--join-token"),
     ],
