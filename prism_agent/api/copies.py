@@ -69,6 +69,7 @@ class ImageTransferService(
         self._node_name = node_name
         #: Returns a disk that this node offers, by the ids of the move and of the blob.
         self.find_moving: Callable[[str, str], Blob | None] = lambda *_: None
+        #: These threads only read, so a cancelled call can abandon them.
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "chunk-sender")
 
     async def FindImage(
@@ -132,7 +133,6 @@ class ImageTransferService(
     async def _open(
         self, request: image_pb2.ReadChunksRequest, pins: contextlib.ExitStack
     ) -> Blob | None:
-        run = functools.partial(start_in_thread, pool=self._threads)
         if request.move_id and not request.digest:
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
@@ -145,7 +145,9 @@ class ImageTransferService(
         if is_known:
             pins.enter_context(self._store.content.lease([request.blob]))
             with contextlib.suppress(FileNotFoundError):
-                return await run(self._store.chunks.open, request.blob)
+                return await start_in_thread(
+                    self._store.chunks.open, request.blob, pool=self._threads
+                )
         return None
 
     # ── for nodes and regions without the object store ──

@@ -173,7 +173,7 @@ class AgentService(PortService):
                 try:
                     async for response in self._exec_gated(command, start, request_iterator):
                         yield response
-                except InvalidArgumentError:  # an unknown user says something about the files
+                except InvalidArgumentError:  # "unknown user" reveals the content of /etc/passwd
                     await gate.release_read()
                     raise
             return

@@ -68,7 +68,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             try:
                 response = await self._record(request, context, step, work, key)
             except PrismError as error:
-                if error.origin != "cluster":  # it says something about the files
+                if error.origin != "cluster":  # the error reveals the state of the files
                     await gate.release()
                 raise
         # Without a request id, a repeat would run again.

@@ -119,6 +119,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         """Remove a folder that the leader has found to be unused."""
         bucket = self._require_bucket(request.store, (request.folder,))
         try:
+            # The store can hang. Nothing uses the folder, so the thread is safe to abandon.
             await start_in_thread(remove_folder, bucket, request.folder, pool=self._threads)
         except ObjectStoreError as error:
             _log_store_error(error)

@@ -63,7 +63,7 @@ _PATH_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno
 
 
 class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
-    """Reads the files of snapshots and sandboxes. Only control nodes call this service.
+    """Reads the files of snapshots and sandboxes, for control nodes and clients with a grant.
 
     Requests name a sandbox by its id, and a snapshot by its reference.
     """

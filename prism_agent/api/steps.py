@@ -40,7 +40,7 @@ from prism_daemon_base.objects import is_object
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: How long SummarizeLog waits for copies. The caller then looks at the state, and asks again.
 _COPIES_WAIT_S: Final = 2.0
-#: After this time, a load that makes progress asks to be called again. So it outlasts each timeout.
+#: After this time, SaveStep asks its caller to retry. So a long download does not hit a deadline.
 _LOAD_S: Final = 10.0
 #: This many entries fit into a message. With more, the reader gets them from the log's index.
 _SHARED_ENTRIES_MAX: Final = 30_000
@@ -283,6 +283,7 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         numbers = request.places[: 3 * (READ_PLACES_MAX + 1)]
         places = [*map(segment.Place, numbers[::3], numbers[1::3], numbers[2::3])]
         with _explained():
+            # An object store can hang. The thread only reads, so it is safe to abandon.
             return await start_in_thread(
                 self._logs.read, request.ticket, places, pool=STORE_THREADS
             )
