@@ -55,7 +55,7 @@ from prism_contract.errors import (
     SandboxSavedError,
     StepPendingError,
 )
-from prism_contract.numerals import parse_integer
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.channels import extra_metadata
@@ -678,8 +678,10 @@ class Connection:
         return self._count_recoveries(error)
 
     def _count_recoveries(self, error: RemoteError) -> RemoteError:
-        if (count := error.metadata.get("recoveries")) and not is_background.get():
-            self._record_recoveries(error.metadata["sandbox_id"], parse_integer(count))
+        count = error.metadata.get("recoveries", "")
+        sandbox_id = error.metadata.get("sandbox_id")
+        if sandbox_id and is_integer(count) and not is_background.get():
+            self._record_recoveries(sandbox_id, parse_integer(count))
         return error
 
     def known_recoveries(self, sandbox: sandbox_pb2.Sandbox) -> int:

@@ -14,6 +14,8 @@ from prism_client.aio import connection
 from prism_client.aio.channels import why_unreachable
 from prism_client.config import ClientConfig
 from prism_client.failures import Deadline
+from prism_contract.errors import WrongStateError
+from prism_contract.rpc.status import DETAILS_KEY, to_status
 from prism_contract.rpc.trust import Authorities
 
 
@@ -83,3 +85,15 @@ def test_the_shared_connection_ends_with_its_event_loop(monkeypatch: pytest.Monk
         return weakref.ref(connection.Connection.shared())
 
     assert asyncio.run(use())() is None
+
+
+@pytest.mark.parametrize("metadata", [{"recoveries": "x", "sandbox_id": "a"}, {"recoveries": "1"}])
+async def test_an_invalid_count_of_recoveries_does_not_hide_the_error(
+    metadata: dict[str, str],
+) -> None:
+    status = to_status(WrongStateError("it was restored", metadata=metadata))
+    failure = Mock(trailing_metadata=lambda: [(DETAILS_KEY, status.SerializeToString())])
+    client = connection.Connection(ClientConfig(("east:8008",)))
+    error = client.to_error(failure, Mock(address="east:8008", direct=None))
+    assert error.message == "it was restored"
+    assert not client.recoveries
