@@ -143,8 +143,8 @@ def _quote(path: Path) -> str:
 
 def _read(path: Path) -> str:
     with errors_of(path):
-        # Bytes that are not UTF-8 stay as they are.
-        return path.read_text(encoding="utf-8", errors="surrogateescape") if path.exists() else ""
+        # Line endings and bytes that are not UTF-8 stay as they are.
+        return path.read_bytes().decode(errors="surrogateescape") if path.exists() else ""
 
 
 def _write(path: Path, text: str) -> None:

@@ -143,9 +143,10 @@ async def find_home(calls: FileCalls, path: str) -> str | None:
     return home
 
 
-def offer_expand_path() -> None:
-    """Add the expand-path extension, which asyncssh lacks, as an alias of `realpath`."""
+def set_extensions() -> None:
+    """Add expand-path as an alias of `realpath`, and remove ranges, which needs local files."""
     if _EXPAND not in SFTPServerHandler._packet_handlers:
         SFTPServerHandler._packet_handlers[_EXPAND] = SFTPServerHandler._process_realpath
         SFTPServerHandler._return_types[_EXPAND] = asyncssh.constants.FXP_NAME
-        SFTPServerHandler._extensions.append((_EXPAND, b"1"))
+        kept = [it for it in SFTPServerHandler._extensions if it[0] != b"ranges@asyncssh.com"]
+        SFTPServerHandler._extensions = [*kept, (_EXPAND, b"1")]

@@ -12,7 +12,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 _ZEROS: Final = bytes(CHUNK_BYTES_MAX)
 #: The mode for files without any permission bits. To the API, 0 means the default mode, which lets
 #: everybody read.
-_MODE_MIN: Final = 0o400
+MODE_MIN: Final = 0o400
 
 
 class FileWriter:
@@ -39,6 +39,13 @@ class FileWriter:
         #: Whether the client has set the owner. Otherwise the old owner is kept, if the user has
         #: permission to set it.
         self.has_new_owner = False
+        #: Whether each write goes to the end of the file, whatever its offset is.
+        self.appends = False
+        #: Whether there is something to commit. A needless commit would undo the writes of others.
+        self.is_changed = True
+        self._is_aborted = False
+        #: Why a chunk was lost. Clients send more data before they see the error.
+        self._failure: str | None = None
         self._old_size = old_size
         self._buffer = bytearray()
         self._sent = 0
@@ -60,10 +67,15 @@ class FileWriter:
         Raises:
             SFTPOpUnsupported: The offset is before the end of the last data.
         """
+        if self._is_aborted:
+            return
+        if self.appends:
+            offset = self.size
         if offset < self.position:
             raise asyncssh.SFTPOpUnsupported(
                 f"{self.path}: files in a sandbox can only be written from the beginning to the end"
             )
+        self.is_changed = True
         await self._fill(offset)
         await self._append(data)
 
@@ -76,16 +88,22 @@ class FileWriter:
         if size < self.position:
             raise asyncssh.SFTPOpUnsupported(f"{self.path}: written data cannot be cut off")
         self._old_size = min(self._old_size, size)
-        if size > self.size:
+        if size > self.size and not self._is_aborted:
             await self._fill(size)
 
     async def close(self) -> None:
-        """Complete the file, which replaces an existing one."""
+        """Complete the file, which replaces an existing one. A later write opens it again."""
+        if self._is_aborted or not self.is_changed:
+            return
         await self._fill(self.size)
         await self._send(is_last=True)
         assert self._stream is not None  # noqa: S101
         with as_sftp_errors():
             info = await self._stream.finish()
+        self.is_changed = False
+        self._old_size = self._sent
+        self._sent = 0
+        self._stream = None
         if self.owner is not None and self.owner != (info.user_id, info.group_id):
             try:
                 await self._calls.run("chown", "{}:{}".format(*self.owner), self.path)
@@ -94,7 +112,8 @@ class FileWriter:
                     raise
 
     def abort(self) -> None:
-        """Leave the old file as it is."""
+        """Leave the old file as it is, and discard all later writes."""
+        self._is_aborted = True
         if self._stream is not None:
             self._stream.cancel()
 
@@ -124,14 +143,20 @@ class FileWriter:
         if self._stream is None:
             request.MergeFrom(pb.WriteFileRequest(**self._calls.target, path=self.path))
         if is_last:  # clients set the attributes after they have sent the data
-            request.mode = self.mode or _MODE_MIN
+            request.mode = self.mode or MODE_MIN
             if self.modified_s is not None:
                 request.modify_time.seconds = self.modified_s
-        with as_sftp_errors():
-            if self._stream is None:
-                self._stream = await self._calls.open_write(request)
-            else:
-                await self._stream.write(request)
+        if self._failure is not None:
+            raise asyncssh.SFTPFailure(self._failure)
+        try:
+            with as_sftp_errors():
+                if self._stream is None:
+                    self._stream = await self._calls.open_write(request)
+                else:
+                    await self._stream.write(request)
+        except asyncssh.SFTPError as error:
+            self._failure = error.reason
+            raise
 
 
 class FileReader:
@@ -145,6 +170,8 @@ class FileReader:
     def __init__(self, calls: FileCalls, path: str) -> None:
         self._calls = calls
         self.path = path
+        #: The offset of the last read. A client that repeats a read waits for the file to grow.
+        self._last_read: int | None = None
         self._seek(0)
 
     def _seek(self, offset: int) -> None:
@@ -158,7 +185,11 @@ class FileReader:
         """Receive data until there is enough, or the file ends."""
         with as_sftp_errors():
             while len(self._buffer) < size and not self._is_at_end:
-                part = await anext(self._parts, None)
+                try:
+                    part = await anext(self._parts, None)
+                except Exception:
+                    self._seek(self._offset)  # the failed stream would look like end of file
+                    raise
                 if part is None:
                     self._is_at_end = True
                 else:
@@ -166,10 +197,12 @@ class FileReader:
 
     async def read(self, offset: int, size: int) -> bytes:
         """Return data at an offset; less than `size` only at the end of the file."""
-        if self._is_at_end and offset >= self._offset + len(self._buffer):
+        is_repeated = offset == self._last_read
+        self._last_read = offset
+        if self._is_at_end and offset >= self._offset + len(self._buffer) and not is_repeated:
             # Clients request more data before they know where the file ends.
             return b""
-        if offset != self._offset:
+        if offset != self._offset or (is_repeated and self._is_at_end):
             await self.close()
             self._seek(offset)
         await self.fill(size)

@@ -111,7 +111,8 @@ async def serve(config: ClientConfig, name: str) -> None:
         # Commands must be told when their client has disconnected. SIGHUP from ssh means a
         # disconnect. Ctrl-C does not, because it reaches all programs of the terminal. ssh itself
         # decides how to handle Ctrl-C, and closes its pipe if it exits.
-        loop.add_signal_handler(number, streams.close if number != signal.SIGINT else _ignore)
+        if signal.getsignal(number) is not signal.SIG_IGN:  # so that nohup works
+            loop.add_signal_handler(number, streams.close if number != signal.SIGINT else _ignore)
     async with asyncio.TaskGroup() as group:
         server = SandboxServer(connection, sandbox, group)
         with contextlib.suppress(asyncssh.Error, OSError):  # the client tells its user

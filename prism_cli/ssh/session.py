@@ -96,6 +96,10 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             self._signals.append(number)
             self._changed.set()
 
+    def break_received(self, msec: int) -> bool:
+        """Refuse a break (`~B` in ssh). The base class would raise it from standard input."""
+        return False
+
     def terminal_size_changed(self, width: int, height: int, pixwidth: int, pixheight: int) -> None:
         """Resize the terminal of the command."""
         self._changed.set()

@@ -3,6 +3,7 @@
 import posixpath
 import shlex
 import stat
+import sys
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
@@ -10,8 +11,8 @@ from typing import Final
 import asyncssh
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.ssh.file_calls import FileCalls, find_home, find_user, offer_expand_path
-from prism_cli.ssh.open_files import FileReader, FileWriter
+from prism_cli.ssh.file_calls import FileCalls, find_home, find_user, set_extensions
+from prism_cli.ssh.open_files import MODE_MIN, FileReader, FileWriter
 from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_contract.errors import SandboxRestoredError
@@ -54,7 +55,7 @@ async def open_files(
         if isinstance(error.__context__, SandboxRestoredError):
             # Only this call would fail, so the client would continue in the wrong directory.
             channel.exit(1)
-    offer_expand_path()
+    set_extensions()
     return SandboxFiles(channel, calls, directory, homes)
 
 
@@ -177,6 +178,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         """Change the attributes of an open file. They are applied when the file is closed."""
         if not isinstance(file_obj, FileWriter):
             raise asyncssh.SFTPPermissionDenied("the file is open for reading")
+        file_obj.is_changed = True
         if attrs.size is not None:
             await file_obj.truncate(attrs.size)
         if attrs.uid is not None and attrs.gid is not None:
@@ -198,6 +200,7 @@ class SandboxFiles(asyncssh.SFTPServer):
             await reader.fill()
             return reader
         writer = await self._open_writer(path, pflags, attrs)
+        writer.appends = bool(pflags & asyncssh.FXF_APPEND)
         self._open_writers[writer.path] = writer
         return writer
 
@@ -222,6 +225,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         old_size = 0 if pflags & asyncssh.FXF_TRUNC else info.size_bytes
         writer = FileWriter(self._calls, info.path, info.mode & 0o777, old_size)
         writer.owner = info.user_id, info.group_id
+        writer.is_changed = bool(pflags & asyncssh.FXF_TRUNC)
         return writer
 
     async def read(self, file_obj: object, offset: int, size: int) -> bytes:
@@ -245,8 +249,11 @@ class SandboxFiles(asyncssh.SFTPServer):
         if isinstance(file_obj, FileReader):
             await file_obj.close()
         elif isinstance(file_obj, FileWriter):
-            self._open_writers.pop(file_obj.path, None)
-            if self.channel.is_closing():
+            if self._open_writers.get(file_obj.path) is file_obj:
+                del self._open_writers[file_obj.path]
+            # If sftp or scp is killed, ssh only sends end of file. Then asyncssh closes the files
+            # while it handles that exception, and gives no other sign.
+            if self.channel.is_closing() or sys.exception() is not None:
                 file_obj.abort()
             else:
                 await file_obj.close()
@@ -269,7 +276,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         """Create a directory."""
         mode = 0o777 if attrs.permissions is None else attrs.permissions & 0o777
         request = pb.MakeDirectoryRequest(
-            **self._calls.target, path=self._path(path), mode=mode & ~_UMASK
+            **self._calls.target, path=self._path(path), mode=mode & ~_UMASK or MODE_MIN
         )
         await self._calls.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
 
@@ -282,12 +289,26 @@ class SandboxFiles(asyncssh.SFTPServer):
         await self._remove(path, is_directory=True)
 
     async def _remove(self, path: bytes, is_directory: bool) -> None:
+        await self._commit_writers(self._absolute(path))
         info = await self._calls.stat(self._path(path))
         if (info.type == pb.FILE_TYPE_DIRECTORY) is not is_directory:
             what = "is not a directory" if is_directory else "is a directory"
             raise asyncssh.SFTPFailure(f"{info.path} {what}")
         request = pb.RemoveFileRequest(**self._calls.target, path=info.path)
         await self._calls.call(lambda stubs: stubs.sandboxes.RemoveFile, request)
+        self._abort_writer(info.path)
+
+    async def _commit_writers(self, path: str) -> list[FileWriter]:
+        """Make the open files at or below a path visible to the API, and return them."""
+        writers = [it for it in self._open_writers.values() if f"{it.path}/".startswith(f"{path}/")]
+        for writer in writers:
+            await writer.close()
+        return writers
+
+    def _abort_writer(self, path: str) -> None:
+        """Keep an open file from returning after it was removed or replaced."""
+        if (writer := self._open_writers.pop(path, None)) is not None:
+            writer.abort()
 
     async def rename(self, oldpath: bytes, newpath: bytes) -> None:
         """Rename a file or a directory, unless the new name exists."""
@@ -296,10 +317,19 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def posix_rename(self, oldpath: bytes, newpath: bytes) -> None:
         """Rename a file or a directory. It replaces an existing file."""
+        source = self._absolute(oldpath)
+        target = self._absolute(newpath)
+        writers = await self._commit_writers(source)
         request = pb.MoveFileRequest(
             **self._calls.target, source_path=self._path(oldpath), target_path=self._path(newpath)
         )
         await self._calls.call(lambda stubs: stubs.sandboxes.MoveFile, request)
+        if source != target:
+            self._abort_writer(target)
+        for writer in writers:
+            del self._open_writers[writer.path]
+            writer.path = target + writer.path.removeprefix(source)
+            self._open_writers[writer.path] = writer
 
     async def symlink(self, oldpath: bytes, newpath: bytes) -> None:
         """Create a link at `newpath`, unless it exists."""
@@ -310,6 +340,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         await self._calls.call(lambda stubs: stubs.sandboxes.MakeLink, request)
 
     async def _check_free(self, path: bytes) -> None:
+        await self._commit_writers(self._absolute(path))
         try:
             info = await self._calls.stat(self._path(path))
         except asyncssh.SFTPNoSuchFile:
@@ -355,7 +386,8 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     def _path(self, path: bytes) -> str:
         begin, slash, rest = _text(path).partition("/")
-        return self._homes.get(begin, begin) + slash + rest or "."
+        literal = "./~" if begin == "~" else begin  # the API would expand `~`
+        return self._homes.get(begin, literal) + slash + rest or "."
 
     def _absolute(self, path: bytes) -> str:
         return posixpath.normpath(posixpath.join(self._directory, self._path(path)))

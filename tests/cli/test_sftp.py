@@ -1,5 +1,6 @@
 """Files for SFTP clients: requests with offsets become streams."""
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from types import FunctionType, MappingProxyType
 from typing import Any
@@ -7,10 +8,12 @@ from unittest.mock import AsyncMock, Mock
 
 import asyncssh
 import pytest
+from asyncssh.packet import Byte, String, UInt32
+from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.open_files import FileReader, FileWriter
-from prism_cli.ssh.sftp import SandboxFiles
+from prism_cli.ssh.sftp import SandboxFiles, open_files
 
 
 class Calls:
@@ -58,6 +61,12 @@ class Calls:
         if argv[-1] == self.refused:
             raise asyncssh.SFTPFailure("not permitted")
         return ""
+
+    async def stat(self, path: str) -> pb.FileInfo:
+        return pb.FileInfo(path=path)
+
+    async def call(self, _method: object, request: Any) -> None:
+        self.requests.append(request)
 
     @property
     def written(self) -> bytes:
@@ -178,7 +187,7 @@ async def test_a_real_path_can_begin_in_a_home_directory(path: str, result: str)
 
 
 async def test_only_scp_reaches_the_home_directory_with_other_requests() -> None:
-    for homes, path in (({"~": "/root"}, "/root/file"), ({}, "~/file")):
+    for homes, path in (({"~": "/root"}, "/root/file"), ({}, "./~/file")):
         reader = await files(Calls(), homes).open(
             b"~/file", asyncssh.FXF_READ, asyncssh.SFTPAttrs()
         )
@@ -244,3 +253,109 @@ async def test_only_a_link_has_a_target() -> None:
     assert await server.readlink(b"/link") == b"../a"
     with pytest.raises(asyncssh.SFTPFailure, match="not a link"):
         await server.readlink(b"/file")
+
+
+async def test_an_append_ignores_its_offset() -> None:
+    calls = Calls(b"old")
+    server = files(calls)
+    flags = asyncssh.FXF_WRITE | asyncssh.FXF_APPEND
+    file = await server.open(b"/file", flags, asyncssh.SFTPAttrs())
+    await server.write(file, 0, b"new")
+    await server.close(file)
+    assert calls.written == b"oldnew"
+
+
+async def test_a_file_that_was_only_opened_is_not_replaced() -> None:
+    calls = Calls(b"old")
+    server = files(calls)
+    await server.close(await server.open(b"/file", asyncssh.FXF_WRITE, asyncssh.SFTPAttrs()))
+    assert not calls.requests
+
+
+async def test_an_upload_does_not_continue_without_its_first_chunk() -> None:
+    calls: Any = Calls()
+    calls.open_write = AsyncMock(side_effect=[asyncssh.SFTPFailure("away"), calls])
+    file = writer(calls)
+    with pytest.raises(asyncssh.SFTPFailure, match="away"):
+        await file.write(0, bytes(1 << 20))
+    with pytest.raises(asyncssh.SFTPFailure, match="away"):
+        await file.close()
+
+
+async def test_a_failed_read_is_not_the_end_of_the_file() -> None:
+    async def broken() -> AsyncIterator[pb.ReadFileResponse]:
+        yield pb.ReadFileResponse(data=b"01")
+        raise asyncssh.SFTPFailure("away")
+
+    file = FileReader(Mock(read=Mock(side_effect=[broken(), Calls(b"0123").read("", 0)])), "/file")
+    with pytest.raises(asyncssh.SFTPFailure):
+        await file.read(0, 9)
+    assert await file.read(0, 9) == b"0123"
+
+
+async def test_a_client_that_polls_the_end_of_a_file_gets_new_data() -> None:
+    calls: Any = Calls(b"01")
+    file = FileReader(calls, "/file")
+    assert [await file.read(offset, 9) for offset in (0, 2)] == [b"01", b""]
+    calls.contents += b"23"
+    assert await file.read(2, 9) == b"23"
+
+
+@pytest.mark.parametrize(
+    ("method", "paths", "written"),
+    [
+        ("posix_rename", [b"/file", b"/new"], ["/new"]),
+        ("posix_rename", [b"/fi", b"/new"], ["/file"]),
+        ("posix_rename", [b"/file", b"/file"], ["/file"]),
+        ("posix_rename", [b"/other", b"/file"], []),
+        ("remove", [b"/file"], []),
+    ],
+)
+async def test_an_open_file_does_not_return_to_a_name_that_it_has_lost(
+    method: str, paths: list[bytes], written: list[str]
+) -> None:
+    calls = Calls(b"old")
+    server = files(calls)
+    file = await server.open(b"/file", asyncssh.FXF_WRITE, asyncssh.SFTPAttrs())
+    await server.write(file, 3, b"a")
+    await getattr(server, method)(*paths)
+    calls.requests.clear()
+    await server.write(file, 4, b"b")
+    await server.close(file)
+    assert [request.path for request in calls.requests] == written
+
+
+async def test_a_directory_without_permissions_does_not_become_readable_for_all() -> None:
+    calls = Calls()
+    await files(calls).mkdir(b"/new", asyncssh.SFTPAttrs(permissions=0))
+    assert calls.requests[0].mode == 0o400
+
+
+async def converse(server: SandboxFiles, *packets: bytes) -> bytes:
+    """Send packets and then end of file through asyncssh, and return all responses."""
+    reader: Any = asyncio.StreamReader()
+    reader.logger = Mock()
+    reader.get_extra_info = lambda *_: ""
+    reader.feed_data(b"".join(map(String, (Byte(1) + UInt32(3), *packets))))
+    reader.feed_eof()
+    sent: list[bytes] = []
+    output = Mock(write=sent.append, channel=Channel(), drain=AsyncMock())
+    await SFTPServerHandler(server, reader, output, 3).run()
+    return b"".join(sent)
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_an_upload_is_complete_only_if_the_client_closes_it(is_closed: bool) -> None:
+    calls: Any = Calls(b"old")
+    flags = asyncssh.FXF_WRITE | asyncssh.FXF_TRUNC
+    packets = [Byte(3) + UInt32(1) + String("/file") + UInt32(flags) + UInt32(0)]
+    if is_closed:
+        packets.append(Byte(4) + UInt32(2) + String(bytes(4)))
+    await converse(SandboxFiles(Mock(is_closing=lambda: False), calls, "/", {}), *packets)
+    assert calls.is_finished is is_closed
+
+
+async def test_the_extension_that_needs_local_files_is_not_offered() -> None:
+    offer = await converse(await open_files(AsyncMock(), "sb-1", "app", Mock(get_command=str)))
+    assert b"expand-path@" in offer
+    assert b"ranges@" not in offer

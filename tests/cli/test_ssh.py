@@ -1,12 +1,18 @@
 """`prismctl ssh`: the configuration of ssh, and names of hosts."""
 
+import asyncio
+import signal
 import stat
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.ssh import server
 from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
+from prism_cli.ssh.session import CommandSession
 from prism_contract.errors import InvalidArgumentError
 from tests import needs
 from tests.cli.runners import Run
@@ -68,7 +74,7 @@ def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
 
 def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home: Path) -> None:
     target = home / "dotfiles"
-    target.write_bytes(b"Host a\n    User \xff\n")
+    target.write_bytes(b"Host a\r\n    User \xff\n")
     target.chmod(0o640)
     (home / ".ssh").mkdir()
     config = home / ".ssh/config"
@@ -80,7 +86,7 @@ def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home
     assert config.is_symlink()
     assert stat.S_IMODE(target.stat().st_mode) == 0o640
     assert b"removed the line" in inline("ssh", "setup", "--remove").stdout
-    assert target.read_bytes() == b"Host a\n    User \xff\n"
+    assert target.read_bytes() == b"Host a\r\n    User \xff\n"
     assert b"has no such line" in inline("ssh", "setup", "--remove").stdout
 
 
@@ -95,3 +101,22 @@ def test_setup_keeps_its_private_host_key_and_can_be_undone_without_a_trace(
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     inline("ssh", "setup", "--remove")
     assert not (home / ".ssh").exists()
+
+
+async def test_a_break_does_not_interrupt_the_input() -> None:
+    session = CommandSession(Mock(), pb.Sandbox(), "", Mock(), Mock())
+    session.break_received(500)
+    session.eof_received()
+    assert session.at_eof(None)
+
+
+async def test_a_connection_under_nohup_ignores_sighup(monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers: dict[int, object] = {}
+    with monkeypatch.context() as patch:
+        patch.setattr(server, "Connection", lambda _: AsyncMock())
+        patch.setattr(server, "find_sandbox", AsyncMock(return_value=(None, pb.Sandbox())))
+        patch.setattr(server, "load_host_key", Mock(side_effect=OSError))
+        patch.setattr(signal, "getsignal", {signal.SIGHUP: signal.SIG_IGN}.get)
+        patch.setattr(asyncio.get_running_loop(), "add_signal_handler", handlers.setdefault)
+        await server.serve(Mock(), "web")
+    assert set(handlers) == {signal.SIGINT, signal.SIGTERM}
