@@ -2,6 +2,8 @@
 
 import json
 import signal
+from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -44,12 +46,13 @@ def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: Fa
 
 
 def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> None:
-    text = b"name: a\ncpu: 250m\nlabels: {job: '1'}\n---\n- name: b\n  ttl: 1h\n- memory: 1Gi\n"
+    text = b"name: a\ncpu: 250m\nlabels: {job: 1, a: 022, b: 1:30}\n"
+    text += b"---\n- name: b\n  ttl: 1h\n- memory: 1Gi\n"
     result = inline("create", "-f", "-", "--no-wait", stdin=text)
     assert result.stdout == b"a\nb\ncosmic-dragon-3f2a\n"
     first, second, third = fake.requests("BatchCreateSandboxes")[0].requests
     assert first.spec.limits.cpu_millicores == 250
-    assert dict(first.spec.labels) == {"job": "1"}
+    assert dict(first.spec.labels) == {"job": "1", "a": "022", "b": "1:30"}
     assert second.spec.ttl.seconds == 3600
     assert third.spec.limits.memory_bytes == 2**30
 
@@ -66,6 +69,7 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
         (b"a: [\n", b"is not YAML"),
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
         (b'{"name": "a", "name": "b"}', b"'name' is given twice"),
+        (b"env: {A: x, A: y}", b"env: 'A' is given twice"),
         (b"public_ports: [80, 0]", b"is not a list of ports"),
         (b"snapshot: a\nimage: b\n", b"snapshot: cannot be combined with image"),
         (b"", b"describes no sandbox"),
@@ -135,3 +139,19 @@ def test_created_names_are_written_when_the_wait_fails(inline: Run, fake: FakePr
     result = inline("create", "--count", "2", "--name", "w", status=1)
     assert result.stdout == b"w-1\nw-2\n"
     assert result.stderr == b"prismctl: 2 of 2 sandboxes are created\nprismctl: it broke\n"
+
+
+@pytest.mark.parametrize(
+    "words", [("--history", "0", "-f", "-"), ("--no-wait", "--compose", "."), ("--snapshot", "")]
+)
+def test_create_ignores_no_option(inline: Run, words: tuple[str, ...]) -> None:
+    assert words[0].encode() in inline("create", *words, stdin=b"name: a", status=2).stderr
+
+
+def test_the_names_of_services_include_their_region(
+    inline: Run, fake: FakePrism, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = AsyncMock(return_value={"web": fake.put("web", region="west")})
+    monkeypatch.setattr("prism_cli.sandbox.create.compose.start_project", start)
+    (tmp_path / "compose.yaml").write_text("name: a\nservices: {web: {image: nginx}}")
+    assert inline("create", "--compose", str(tmp_path)).stdout == b"west/web\n"

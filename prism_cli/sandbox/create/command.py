@@ -91,11 +91,15 @@ def create(
         raise typer.BadParameter(f"the argument NAME is {name!r} already", param_hint="'--name'")
     if profile and compose is None:
         raise typer.BadParameter("needs --compose", param_hint="'--profile'")
+    if snapshot == "":  # such as an unset variable of a script
+        raise typer.BadParameter("is empty", param_hint="'--snapshot'")
     given |= {"name": name or name_option or "", "args": argv}
     gang = {"all_or_nothing": all_or_nothing, "spread": spread or ""}
     others = {"count": count, "snapshot": snapshot, **gang}
     if compose is not None:
-        _create_services(settings, compose, profile or [], given, {**others, "file": file})
+        _create_services(
+            settings, compose, profile or [], given, {**others, "file": file, "no_wait": not wait}
+        )
     elif file is not None:
         _create_from_file(settings, file, wait, {**given, **others})
     else:

@@ -54,13 +54,12 @@ def create_services(
         options["history"] = history
     with Client(settings.client_config()) as client:
         created = run(_start(client.connection, project, options))
-    write_each(settings.format, created, [each.name for each in created])
+        names = list(map(client.connection.name_of, created))
+    write_each(settings.format, created, names)
     sys.stdout.flush()
-    for service, sandbox in zip(project.services, created, strict=True):
+    for service, sandbox in zip(project.services, names, strict=True):
         for port in service.ports:
-            print_message(
-                f"to reach {service.name}: prismctl sandbox forward {sandbox.name} {port}"
-            )
+            print_message(f"to reach {service.name}: prismctl sandbox forward {sandbox} {port}")
 
 
 async def _start(

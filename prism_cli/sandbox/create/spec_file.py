@@ -127,6 +127,7 @@ def _yaml_entries(text: str, path: str) -> Iterator[_Entry]:
     import yaml
 
     loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
+    loader.yaml_constructors = loader.yaml_constructors | {"tag:yaml.org,2002:int": _yaml_integer}
     try:
         while loader.check_node():
             document = loader.get_node()
@@ -146,6 +147,12 @@ def _yaml_entries(text: str, path: str) -> Iterator[_Entry]:
         loader.dispose()
 
 
+def _yaml_integer(loader: Any, node: Any) -> int | str:
+    """Return a decimal integer. Other forms stay text: YAML reads 022 as 18, and 1:30 as 90."""
+    number: int = loader.construct_yaml_int(node)
+    return number if str(number) == node.value else str(node.value)
+
+
 def _yaml_entry(loader: Any, node: Any, path: str) -> _Entry:
     import yaml
 
@@ -160,7 +167,12 @@ def _yaml_entry(loader: Any, node: Any, path: str) -> _Entry:
         if key in values:
             raise _usage_error(f"{location}: {shorten(key)} is given twice")
         try:
+            is_new = value_node not in loader.constructed_objects  # else `<<` is merged already
+            if is_new and isinstance(value_node, yaml.MappingNode):
+                _unique_pairs([(str(name.value), item) for name, item in value_node.value])
             values[key] = loader.construct_object(value_node, deep=True)
+        except _RepeatedKeyError as error:
+            raise _usage_error(f"{location}: {key}: {shorten(error.key)} is given twice") from None
         except (ValueError, LookupError, AttributeError, ArithmeticError) as error:
             # PyYAML raises these for a value that looks like a date or a number but is not valid.
             raise _usage_error(f"{location}: {key}: {error}; put quotes around text") from None

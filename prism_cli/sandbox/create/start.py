@@ -190,10 +190,10 @@ def reject_options_with_file(given: Mapping[str, Any], with_option: str = "-f") 
     """
     defaults = {flag.name: flag.default for flag in FLAGS}
     for name, value in given.items():
-        if value and value != defaults.get(name):
+        if value is not False and value not in (None, "", [], (), defaults.get(name)):
             flag = "ARG" if name == "args" else "--" + name.replace("_", "-")
             raise typer.BadParameter(
-                f"cannot be combined with {with_option}; write it into the file",
+                f"cannot be combined with {with_option}, whose file describes the sandboxes",
                 param_hint=f"'{flag}'",
             )
 
