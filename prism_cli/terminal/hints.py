@@ -25,6 +25,7 @@ _FLAG_OF_FIELD: Final = {
     "spec.start_command.args": "ARG",
     "spec.start_command.ready_check": "--ready-check",
     "spec.start_command.ready_timeout": "--ready-timeout",
+    "spec.history_output_bytes": "--history-output",
     "spec.volumes": "--volume",
     "spec.mounts": "--mount",
     "spec.secrets": "--secret",
@@ -99,8 +100,8 @@ _FLAG_OF_FIELD: Final = {
     "raft_address": "HOST:PORT",
     "token": "TOKEN",
 }
-#: Hints by the code of the error.
-_HINT_OF_CODE: Final = {
+#: Hints by the reason of the error.
+_HINT_OF_REASON: Final = {
     "UNREACHABLE": "start a cluster, or give its address with --api HOST:PORT or PRISM_API",
     "NOT_AN_API": "check --api",
     "CONTEXT_FILE_UNREADABLE": "give the address of the cluster with --api or PRISM_API",
@@ -186,8 +187,8 @@ def find_hint(error: PrismError, code: str) -> str:
         return "the token is that of the variable PRISM_TOKEN: `unset PRISM_TOKEN` if it is old"
     if error.reason.startswith("FILE_") or "`prismctl " in error.message:
         return ""
-    if error.reason in _HINT_OF_CODE:
-        return _HINT_OF_CODE[error.reason]
+    if error.reason in _HINT_OF_REASON:
+        return _HINT_OF_REASON[error.reason]
     if error.reason == SandboxRestoredError.reason:
         return f"see the steps: prismctl history {error.metadata['sandbox']}"
     if error.reason == "WAIT_TIMEOUT":

@@ -264,7 +264,7 @@ def write_data(output: Format, data: Any) -> None:
 def write_record(output: Format, item: Any, name: str) -> None:
     """Write one result of a stream: a line of JSON, a YAML document, or a name."""
     if output is Format.NAME:
-        sys.stdout.write(f"{name}\n")
+        write_lines([name])
     elif output is Format.JSON:
         sys.stdout.write(_as_json(as_data(item)) + "\n")
     else:
@@ -396,8 +396,10 @@ def spinner(text: str) -> Iterator[Callable[[str], None]]:
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield lambda _: None
         return
-    with console(stderr=True).status(printable(text)) as status:
-        yield lambda new: status.update(printable(new))
+    from rich.text import Text
+
+    with console(stderr=True).status(Text(printable(text))) as status:
+        yield lambda new: status.update(Text(printable(new)))
 
 
 def write_live_tables(

@@ -49,12 +49,11 @@ def parse_since(text: str) -> datetime:
     """Return a point in time from an age (`10m`) or a time (`2025-01-31T12:00:00Z`)."""
     if re.match(r"\d{4}-\d", text, re.ASCII):
         try:
-            time = datetime.fromisoformat(text)
-        except ValueError:
+            return datetime.fromisoformat(text).astimezone(UTC)
+        except (ValueError, OverflowError):
             raise click.BadParameter(
                 f"{shorten(text)} is not a valid time; write it as 2025-01-31T12:00:00Z"
             ) from None
-        return time if time.tzinfo else time.astimezone()
     return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
 
 
@@ -95,7 +94,7 @@ def format_cpu(millicores: int) -> str:
 
 
 def format_bytes(size: int) -> str:
-    """Return a size with at most three digits, such as `256Mi` or `1.5Gi`."""
+    """Return a rounded size, such as `256Mi` or `1.5Gi`."""
     amount = float(size)
     for unit in ("", "Ki", "Mi", "Gi", "Ti"):
         if amount < 1024 or unit == "Ti":

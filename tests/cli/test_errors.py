@@ -6,12 +6,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 import yaml
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
+from prism_cli.settings import Format
 from prism_cli.terminal.hints import with_flag
+from prism_cli.terminal.output import spinner, write_record
+from prism_cli.terminal.quantities import parse_since
 from prism_contract import errors
 from tests.cli.runners import Run, Spawn, WebServer
 from tests.rigs.fakes.prism import BROKEN, FakePrism
@@ -227,3 +231,46 @@ main()
 @pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])
 def test_an_error_names_a_repeatable_flag_in_the_singular(flag: Flag) -> None:
     assert with_flag(f"{flag.field}: wrong", is_invalid=True) == f"--{flag.name}: wrong"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"project create a --sandboxes {2**63}",
+        f"node-group create a --provider local --max {2**31}",
+        f"node-group update a --max {2**31}",
+        f"node-group update a --min {2**31}",
+        f"node-group update a --price {2**63}",
+        "logs web --since 9999-12-31T23:59:59-01:00",
+        "cp web:a - --limit 1Mi",
+        "cp web:a other:b --limit 1Mi",
+        "sandbox forward web 0:80 --address é..b",
+    ],
+)
+def test_a_value_that_cannot_apply_is_a_usage_error(
+    inline: Run, fake: FakePrism, line: str
+) -> None:
+    fake.put("web")
+    *_, flag, _ = line.split()
+    assert flag.encode() in inline(*line.split(), status=2).stderr
+
+
+def test_an_error_names_the_option_for_the_output_of_a_history() -> None:
+    assert with_flag("spec.history_output_bytes: no", is_invalid=True) == "--history-output: no"
+
+
+def test_a_time_outside_the_calendar_is_a_usage_error() -> None:
+    with pytest.raises(click.BadParameter):
+        parse_since("0001-01-01")
+
+
+def test_a_spinner_does_not_read_markup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    with spinner("[/bin/sh]") as show:
+        show("[/bin/false] has failed")
+
+
+def test_a_name_in_a_stream_has_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+    write_record(Format.NAME, {}, "a\x1b[2J")
+    assert capsys.readouterr().out == "a\\x1b[2J\n"
