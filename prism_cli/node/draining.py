@@ -90,7 +90,7 @@ def wait_until_lost(client: Client, node: str, silence: Deadline) -> node_pb2.No
     """Wait until a node that has crashed is LOST. Return the node.
 
     Raises:
-        CliError: Its silence has ended first, for example because a new leader has counted anew.
+        CliError: The downtime has ended first, for example because a new leader reset its timer.
     """
     request = node_pb2.GetNodeRequest(node=node)
     with spinner(f"waiting until the cluster has lost {node}"):

@@ -21,7 +21,9 @@ _DECISIONS_SHOWN: Final = 10
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group.")]
 Minimum = Annotated[
     int | None,
-    typer.Option("--min", metavar="N", min=0, help="Smallest number of nodes.  [default: 0]"),
+    typer.Option(
+        "--min", metavar="N", min=0, max=2**31 - 1, help="Smallest number of nodes.  [default: 0]"
+    ),
 ]
 Option = Annotated[
     list[str] | None,
@@ -62,6 +64,7 @@ Price = Annotated[
         "--price",
         metavar="N",
         min=0,
+        max=2**63 - 1,
         help="Price of a node per hour, in any unit: the cheapest group that fits is used.",
     ),
 ]
@@ -89,7 +92,8 @@ def create(
         ),
     ],
     maximum: Annotated[
-        int, typer.Option("--max", metavar="N", min=0, help="Largest number of nodes.")
+        int,
+        typer.Option("--max", metavar="N", min=0, max=2**31 - 1, help="Largest number of nodes."),
     ],
     minimum: Minimum = None,
     option: Option = None,
@@ -129,7 +133,8 @@ def change(
     settings: Settings,
     name: Name,
     maximum: Annotated[
-        int | None, typer.Option("--max", metavar="N", min=0, help="Largest number of nodes.")
+        int | None,
+        typer.Option("--max", metavar="N", min=0, max=2**31 - 1, help="Largest number of nodes."),
     ] = None,
     minimum: Minimum = None,
     option: Option = None,

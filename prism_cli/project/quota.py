@@ -18,7 +18,7 @@ def _parse_bytes(text: str) -> int:
 
 def _count(option: str, text: str) -> Any:
     """Return an option for a number."""
-    return typer.Option(option, metavar="COUNT", min=0, help=f"{text}; 0: no limit.")
+    return typer.Option(option, metavar="COUNT", min=0, max=2**63 - 1, help=f"{text}; 0: no limit.")
 
 
 def _size(option: str, text: str) -> Any:

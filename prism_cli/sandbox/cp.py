@@ -127,6 +127,8 @@ def cp(
         )
     if limit_bytes is None:
         limit_bytes = DOWNLOAD_LIMIT_BYTES
+    elif target.sandbox or is_stdout_used:
+        raise typer.BadParameter("DST must be a path on this machine", param_hint="'--limit'")
     what = sources[0] if len(sources) == 1 else f"{len(sources)} sources"
     with progress(f"copying {what} to {destination}", None, "bytes") as advance:
         result = _copy_all(settings, source_locations, target, archive, limit_bytes, advance)

@@ -113,13 +113,15 @@ def _listen(address: str, port: int, name: str, remote: int) -> socket.socket:
         InvalidArgumentError: This machine does not have the address.
         CliError: The port is not available.
     """
+    problem = f"--address: {address!r} is not an address of this machine"
+    if not address.isascii():
+        raise InvalidArgumentError(problem)
     try:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         return socket.create_server((address, port), family=family, backlog=_BACKLOG)
     except OSError as error:
         # An error of the name resolution has a negative number.
         if error.errno == errno.EADDRNOTAVAIL or (error.errno or 0) < 0:
-            problem = f"--address: {address!r} is not an address of this machine"
             raise InvalidArgumentError(problem) from None
         hint = ""
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
