@@ -3,10 +3,11 @@
 import gc
 import io
 import os
+import select
 import signal
 import sys
 from contextlib import suppress
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 #: Number of allocations between two runs of the garbage collector. Python's default is 700.
 _GC_THRESHOLD: Final = 100_000
@@ -39,6 +40,33 @@ def main() -> None:
         _exit(EXIT_FAILED)
 
 
+class WaitingInput(io.RawIOBase):
+    """Waits for the data of a non-blocking descriptor, so that a pause does not look like EOF.
+
+    The descriptor must stay non-blocking, because the parent process shares that flag.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._file = io.FileIO(descriptor, closefd=False)
+
+    def fileno(self) -> int:
+        """Return the descriptor."""
+        return self._file.fileno()
+
+    def isatty(self) -> bool:
+        """Return whether the input is a terminal."""
+        return self._file.isatty()
+
+    def readable(self) -> bool:
+        """Return True."""
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        """Wait for data or EOF, and return the number of bytes read."""
+        select.select([self._file], [], [])
+        return self._file.readinto(buffer) or 0
+
+
 def _prepare_streams() -> None:
     """Replace closed standard streams by /dev/null, and escape characters that cannot be encoded.
 
@@ -48,6 +76,8 @@ def _prepare_streams() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
+    if os.name == "posix" and not os.get_blocking(0):
+        sys.stdin = io.TextIOWrapper(io.BufferedReader(WaitingInput(0)), sys.stdin.encoding)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 

@@ -1,6 +1,7 @@
 """Connects a command in a sandbox to the standard streams, signals and terminal of this process."""
 
 import os
+import select
 import shlex
 import signal
 import sys
@@ -69,7 +70,8 @@ class AttachedExec:
         terminal: The local terminal, if the command has a terminal. With `stdin`, it is in raw mode
             while the command runs, so keys such as Ctrl-C go to the command as bytes. A signal from
             another source then ends only this process.
-        detach_keys: Whether Ctrl-P Ctrl-Q ends this process and leaves the command running.
+        can_detach: Whether the command can outlive this process. If so, Ctrl-P Ctrl-Q leaves the
+            command running, and messages say how to attach again.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class AttachedExec:
         stdin: bool = False,
         forward_signals: bool = True,
         terminal: LocalTerminal | None = None,
-        detach_keys: bool = True,
+        can_detach: bool = True,
     ) -> None:
         self._client = client
         self._sandbox = sandbox
@@ -93,7 +95,8 @@ class AttachedExec:
         self._terminal = terminal
         self._raw_terminal = terminal if stdin else None
         self._forward_signals = forward_signals and self._raw_terminal is None
-        self._detach_keys = DetachKeys() if self._raw_terminal and detach_keys else None
+        self._detach_keys = DetachKeys() if self._raw_terminal and can_detach else None
+        self._can_detach = can_detach
         self._is_detaching = False
         self._modes = ScreenModes()
         #: The size of the command's terminal, if it is known.
@@ -118,14 +121,14 @@ class AttachedExec:
         Raises:
             PrismError: The exit status is not known.
             SignalExitError: A signal ended this process, but not the command.
-            BrokenPipeError: Nobody reads the output any more; the command got SIGPIPE.
+            OSError: The output cannot be written, as with a closed pipe; the command got SIGPIPE.
         """
         try:
             with self._signal_handlers():
                 return self._follow()
         except PrismError as error:
             self._undo_modes()
-            if error.reason in _ATTACH_HINTS and self._stream.exec_id:
+            if error.reason in _ATTACH_HINTS and self._stream.exec_id and self._can_detach:
                 error.message += f"; {_ATTACH_HINTS[error.reason]}: {self._attach_command()}"
             raise
         finally:
@@ -161,8 +164,7 @@ class AttachedExec:
             options = [["--allow-dns", f"{each}:443"] for each in _PYPI]
         if is_removed:
             return f"{text}, add {' '.join(map(shlex.join, options))}"
-        region = self._client.connection.region
-        sandbox = f"{region}/{self._sandbox}" if region else self._sandbox
+        sandbox = _with_region(self._client, self._sandbox)
         return f"{text}: {allow_command(sandbox, options)}"
 
     def _refused(self) -> list[pb.Connection]:
@@ -177,9 +179,8 @@ class AttachedExec:
 
     def _attach_command(self) -> str:
         flags = "-it " if self._raw_terminal is not None else ""
-        if region := self._client.connection.region:
-            flags += f"{region}/"
-        return f"prismctl sandbox attach {flags}{self._sandbox} {self._stream.exec_id}"
+        sandbox = _with_region(self._client, self._sandbox)
+        return f"prismctl sandbox attach {flags}{sandbox} {self._stream.exec_id}"
 
     def _follow(self) -> pb.ExecExit:
         """Start the command or attach to it, and forward its output until it ends."""
@@ -194,7 +195,7 @@ class AttachedExec:
                 self._modes.feed(received.data)
             try:
                 write_all(2 if received.stream == pb.OUTPUT_STREAM_STDERR else 1, received.data)
-            except BrokenPipeError:
+            except OSError:
                 self._send_sigpipe()
                 raise
         return received
@@ -238,6 +239,9 @@ class AttachedExec:
         while True:
             try:
                 data = os.read(0, _READ_BYTES)
+            except BlockingIOError:  # another process has made the input non-blocking
+                select.select([0], [], [])
+                continue
             except OSError:
                 # Standard input is closed, or is the terminal of another process group.
                 data = b""
@@ -308,7 +312,7 @@ class AttachedExec:
             self._undo_modes()
             self._raw_terminal.restore()
             write_all(2, b"\n")
-        if self._stream.exec_id:
+        if self._stream.exec_id and self._can_detach:
             state = "is still running; attach again"
             if self._is_killed_without_client:
                 state = f"will be killed in {DISCONNECT_GRACE_S:.0f} s, unless you attach again"
@@ -319,6 +323,10 @@ class AttachedExec:
         raise error
 
 
+def _with_region(client: Client, sandbox: str) -> str:
+    return client.connection.name_of(pb.Sandbox(name=sandbox))
+
+
 def explain_output_only(client: Client, sandbox: str, exec_id: str) -> None:
     """Say how to type into a command that is running. Without input, a shell seems to hang."""
     request = pb.GetExecRequest(sandbox=sandbox, exec_id=exec_id)
@@ -326,6 +334,7 @@ def explain_output_only(client: Client, sandbox: str, exec_id: str) -> None:
     if info.running:
         text = f"exec {exec_id} is running; this shows its output, and Ctrl-C leaves it running"
         if info.has_terminal:
+            sandbox = _with_region(client, sandbox)
             text += f"; to type into it: prismctl sandbox attach -it {sandbox} {exec_id}"
         print_message(text)
 

@@ -178,7 +178,8 @@ async def _find_problem(
         return f"the URL does not work yet: {format_error(error)}"
     except (PrismError, TimeoutError):
         return None
+    name = connection.name_of(sandbox)
     return (
         f"the URL does not work yet: nothing listens on port {port} of {sandbox.name}; start a "
-        f"server, such as: prismctl exec -d {sandbox.name} python3 -m http.server {port}"
+        f"server, such as: prismctl exec -d {name} python3 -m http.server {port}"
     )

@@ -1,7 +1,7 @@
 """`prismctl run`."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Annotated, Any, Final
 
 import typer
@@ -35,7 +35,7 @@ from prism_client.aio.watching import READY, starts_now, wait_until
 from prism_client.failures import had_no_effect, may_have_had_effect
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run as run_async
-from prism_contract.errors import PrismError
+from prism_contract.errors import NotFoundError, PrismError
 
 #: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
 _IDLE_TIMEOUT_S: Final = 60.0
@@ -134,7 +134,7 @@ def _run_in_new(
         start.sandbox = sandbox.id
         start.wait_ready = True
         attached = AttachedExec(
-            client, sandbox.id, start, stdin=start.stdin, terminal=terminal, detach_keys=False
+            client, sandbox.id, start, stdin=start.stdin, terminal=terminal, can_detach=False
         )
         return run_attached(attached, list(start.argv), "run", shows_usage=shows_usage)
 
@@ -173,7 +173,8 @@ def remove_at_end(
                 sandbox = create_sandbox(client, request)
             if sandbox.id:
                 # The node removes the sandbox in any case. Waiting for it would add 60 ms.
-                remove_sandbox(client, sandbox.id, force=True, wait=False)
+                with suppress(NotFoundError):
+                    remove_sandbox(client, sandbox.id, force=True, wait=False)
             if sandbox.spec.downloads:
                 # Imported here, because most runs do not need it.
                 from prism_cli.not_recorded import check_recording
@@ -184,7 +185,7 @@ def remove_at_end(
             if sandbox.id:
                 print_message(
                     f"sandbox {sandbox.name} may still exist ({why}); "
-                    f"remove it: prismctl rm {sandbox.name}"
+                    f"remove it: prismctl rm {client.connection.name_of(sandbox)}"
                 )
             elif not had_no_effect(error):
                 print_message(f"a new sandbox may exist ({why}); prismctl ls lists it last")

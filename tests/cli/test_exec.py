@@ -1,11 +1,16 @@
 """`prismctl exec`, `attach`, `execs` and `run`."""
 
+import errno
+import io
 import json
+import os
 import signal
+from unittest.mock import Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.main import WaitingInput
 from prism_contract import errors
 from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.execs import FakeExec, wait_signal
@@ -102,6 +107,33 @@ def test_a_closed_pipe_sends_sigpipe_to_the_command(spawn: Spawn, fake: FakePris
     assert fake.requests("KillExec")[0].signal == signal.SIGPIPE
 
 
+def test_a_full_disk_sends_sigpipe_to_the_command(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    monkeypatch.setattr("prism_cli.sandbox.attached_exec.write_all", write)
+    inline("exec", "web", "wait", status=125)
+    assert [each.signal for each in fake.requests("KillExec")] == [signal.SIGPIPE]
+
+
+def test_non_blocking_input_does_not_end_when_it_has_no_data_yet(
+    inline: Run, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    read = os.read
+    stdin = Mock(side_effect=[b"early ", BlockingIOError(), b"late", b""])
+    monkeypatch.setattr(os, "read", lambda file, size: read(file, size) if file else stdin())
+    monkeypatch.setattr("select.select", Mock())
+    inline("exec", "-i", "web", "cat")
+    assert capfd.readouterr().out == "early late"
+
+
+def test_buffered_input_waits_for_a_non_blocking_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    with io.FileIO(reader), io.FileIO(writer, "w") as source:
+        monkeypatch.setattr("select.select", lambda *_: source.write(b"x"))
+        assert io.BufferedReader(WaitingInput(reader)).read(3) == b"xxx"
+
+
 def test_detach_prints_the_exec_id(cli: Run, fake: FakePrism) -> None:
     assert cli("sandbox", "exec", "-d", "web", "--", "echo", "x").stdout == b"ex-1\n"
     result = cli("-o", "json", "sandbox", "exec", "--detach", "web", "--", "exit", "5")
@@ -134,10 +166,10 @@ def test_attaching_says_how_to_type_and_ctrl_c_leaves_the_command_running(
 ) -> None:
     start = pb.ExecStart(sandbox="web", argv=["wait"], terminal=pb.WindowSize(rows=9, columns=9))
     fake.execs["ex-1"] = FakeExec("ex-1", start, wait_signal)
-    process = spawn("sandbox", "attach", "web", "ex-1")
+    process = spawn("sandbox", "attach", "west/web", "ex-1")
     line = process.stderr.readline()
     assert line.startswith(b"prismctl: exec ex-1 is running; this shows its output")
-    assert line.endswith(b"to type into it: prismctl sandbox attach -it web ex-1\n")
+    assert line.endswith(b"to type into it: prismctl sandbox attach -it west/web ex-1\n")
     assert process.stdout.readline() == b"waiting\n"
     process.send_signal(signal.SIGINT)
     assert process.wait(20) == 130
@@ -228,3 +260,17 @@ def test_run_removes_its_sandbox_when_the_answer_to_the_create_was_lost(
     assert b"may exist" not in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1
+
+
+def test_run_does_not_offer_to_attach_to_its_removed_sandbox(inline: Run, fake: FakePrism) -> None:
+    too_late = errors.StoppingError("the server stops", retry_after_s=99)
+    fake.breaks.append((0, too_late))
+    result = inline("--request-timeout", "60", "run", "wait", status=125)
+    assert result.stderr.endswith(b"is not known\n")
+
+
+def test_run_warns_only_about_a_sandbox_that_may_remain(inline: Run, fake: FakePrism) -> None:
+    fake.fail("DeleteSandbox", errors.NotFoundError("expired"), errors.PrismError("broken"))
+    assert inline("run", "exit", "0").stderr == b""
+    fake.at_create["region"] = "west"
+    assert inline("run", "--name", "job", "exit", "0").stderr.endswith(b"prismctl rm west/job\n")
