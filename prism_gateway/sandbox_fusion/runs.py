@@ -136,11 +136,11 @@ class Run:
         self._memory_bytes = max(request.memory_mib or 0, 0) * MIB
         self._starts = 0
         self._output_limit = _OUTPUT_BYTES_MAX
-        #: The failures that have happened once, and are verdicts from now on.
-        self._doubts: set[str] = set()
+        #: Ambiguous failures that have caused a retry. The second time, the program is blamed.
+        self._retried_failures: set[str] = set()
         self._needs_stack = False
         #: The ratio of elapsed time to CPU time at which a program that only waits is killed.
-        self._patience = 3
+        self._timeout_factor = 3
         #: Why there is no verdict yet.
         self.obstacle = "the cluster or the project has no free capacity"
 
@@ -151,7 +151,7 @@ class Run:
         return compile_s + self._timeout_s(self._request.run_timeout)
 
     def _timeout_s(self, cpu_s: float) -> float:
-        return self._patience * cpu_s + 1
+        return self._timeout_factor * cpu_s + 1
 
     async def judge(self, large_slots: SharedSlots) -> Response:
         """Return the verdict. The caller must limit the time.
@@ -174,10 +174,10 @@ class Run:
             response.status = "Failed"
         return response
 
-    def _doubt(self, failure: str) -> None:
+    def _retry_once(self, failure: str) -> None:
         """Repeat the run at the first failure of a kind that the program may not have caused."""
-        if failure not in self._doubts:
-            self._doubts.add(failure)
+        if failure not in self._retried_failures:
+            self._retried_failures.add(failure)
             raise PrismError(failure)
 
     async def _repeat(self) -> Response:
@@ -191,7 +191,7 @@ class Run:
                 logger.info("run_code: trying again after %s: %s", error.reason, error.message)
                 self.obstacle = error.message
                 if error.reason == NODE_OVERLOADED:
-                    self._patience *= 2
+                    self._timeout_factor *= 2
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
@@ -252,7 +252,9 @@ class Run:
         has_crashed = result.return_code in (-signal.SIGSEGV, 128 + signal.SIGSEGV)
         if has_crashed and not is_extended and await stack.is_smaller(sandbox, self._memory_bytes):
             self._needs_stack = True
-            self._doubt("the program has crashed, perhaps because its runtime limits the stack")
+            self._retry_once(
+                "the program has crashed, perhaps because its runtime limits the stack"
+            )
             response.message = "STACK_LIMITED"
         return result
 
@@ -293,13 +295,13 @@ class Run:
         )
         if is_out_of_memory:
             # The kernel also kills processes if a node fills up too fast.
-            self._doubt("a process was killed, perhaps because its node lacked memory")
+            self._retry_once("a process was killed, perhaps because its node lacked memory")
         response.message = result.reason or ("OUTPUT_TRUNCATED" if result.is_truncated else "")
         if (time_s := charged_time_s(result.usage)) is None:
             time_s = time.monotonic() - began_s
         elif code is not None and time_s > cpu_s:
             # The wait is an estimate, and a first run may also wait for the data of its image.
-            self._doubt(f"{argv[0]} has ended too late, perhaps because its node was slow")
+            self._retry_once(f"{argv[0]} has ended too late, perhaps because its node was slow")
             code = None
             response.message = "TIMEOUT"
         status: Final = "TimeLimitExceeded" if code is None else "Finished"
@@ -310,7 +312,7 @@ class Run:
         streams = (result.stdout_bytes, result.stderr_bytes)
         is_lost = result.is_truncated and max(map(len, streams)) < self._output_limit
         if is_lost:
-            self._doubt("output was lost, because the gateway has read it too slowly")
+            self._retry_once("output was lost, because the gateway has read it too slowly")
         texts = []
         for data in streams:
             # Clients ignore `message`. The end of a wrong output must not pass as the right one.
