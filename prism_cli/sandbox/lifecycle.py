@@ -76,7 +76,7 @@ def change_each(
 
     what = names[0] if len(names) == 1 else f"{len(names)} sandboxes"
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
-        for name in names:
+        for name in dict.fromkeys(names):
             request.sandbox = name
             request.request_id = new_request_id()
             with collect_failure(name):

@@ -164,6 +164,10 @@ class Listing:
         """Yield lists and changes with their region, as `RegionWatch` does."""
         connection = self._client.connection
         request = self._request()
+        # `_changes` applies these filters. Otherwise it could not tell whether a sandbox that is
+        # missing from a new list was deleted, or has only changed its state or node.
+        request.ClearField("states")
+        request.ClearField("node")
         if self._all_regions:
             return iterate(
                 RegionWatch(
@@ -198,10 +202,12 @@ class Listing:
                 yield from filter(self._apply, sandboxes)
                 continue
             known = self._pop_region(region)
-            self._sandboxes.update({sandbox.id: sandbox for sandbox in sandboxes})
+            self._sandboxes.update({each.id: each for each in sandboxes if self._matches(each)})
             on_list()
             for sandbox in sorted(sandboxes, key=self._key):
                 before = known.pop(sandbox.id, None)
+                if before is None and not self._matches(sandbox):
+                    continue
                 if before is None or before.revision != sandbox.revision:
                     yield sandbox
             for missing in known.values():

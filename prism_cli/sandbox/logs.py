@@ -1,8 +1,9 @@
 """`prismctl logs`."""
 
 import codecs
+from collections.abc import Iterable
+from copy import copy
 from datetime import datetime
-from functools import partial
 from typing import Annotated
 
 import typer
@@ -82,13 +83,14 @@ def logs(
     )
     if since is not None:
         request.since.FromDatetime(since)
-    if settings.format in (Format.JSON, Format.YAML):
-        write = partial(_write_record, settings.format, {})
-    else:
-        write = partial(_write, Timestamper() if timestamps else None)
     with Client(settings.client_config()) as client:
-        for piece in iterate(stream_logs(client.connection, request)):
-            write(piece)
+        pieces = iterate(stream_logs(client.connection, request))
+        if settings.format in (Format.JSON, Format.YAML):
+            _write_records(settings.format, pieces)
+            return
+        timestamper = Timestamper() if timestamps else None
+        for piece in pieces:
+            _write(timestamper, piece)
 
 
 def _write(timestamper: "Timestamper | None", piece: sandbox_pb2.StreamLogsResponse) -> None:
@@ -97,24 +99,20 @@ def _write(timestamper: "Timestamper | None", piece: sandbox_pb2.StreamLogsRespo
     write_all(2 if piece.stream == sandbox_pb2.OUTPUT_STREAM_STDERR else 1, data)
 
 
-def _write_record(
-    output: Format,
-    decoders: dict[tuple[str, int], codecs.IncrementalDecoder],
-    piece: sandbox_pb2.StreamLogsResponse,
-) -> None:
-    """Write a piece of output as a record. A split UTF-8 character goes into the next record.
-
-    Args:
-        output: JSON or YAML.
-        decoders: The decoders of all streams so far, by exec and stream.
-        piece: The piece of output.
-    """
-    key = (piece.exec_id, piece.stream)
-    if key not in decoders:
-        decoders[key] = codecs.getincrementaldecoder("utf-8")("replace")
-    text = decoders[key].decode(piece.data)
-    if text:
-        write_record(output, {**as_data(piece), "data": text}, piece.exec_id)
+def _write_records(output: Format, pieces: Iterable[sandbox_pb2.StreamLogsResponse]) -> None:
+    """Write each piece as a record. A split UTF-8 character goes into its stream's next record."""
+    incomplete: dict[tuple[str, int], sandbox_pb2.StreamLogsResponse] = {}
+    for piece in pieces:
+        key = (piece.exec_id, piece.stream)
+        data = incomplete.pop(key).data + piece.data if key in incomplete else piece.data
+        text, length = codecs.utf_8_decode(data, "replace", False)
+        if text:
+            write_record(output, {**as_data(piece), "data": text}, piece.exec_id)
+        if rest := data[length:]:
+            incomplete[key] = copy(piece)
+            incomplete[key].data = rest
+    for piece in incomplete.values():
+        write_record(output, piece, piece.exec_id)
 
 
 class Timestamper:

@@ -29,8 +29,8 @@ from prism_contract.errors import DeadlineError, PrismError
 STATES: Final = [
     name.removeprefix("SANDBOX_STATE_") for name in sandbox_pb2.SandboxState.keys()[1:]
 ]
-#: A healthy node reports a history in milliseconds, and `info` must not wait for a silent node.
-_HISTORY_TIMEOUT_S: Final = 2.0
+#: A healthy node answers in milliseconds, and `info` must not wait for a silent node.
+_NODE_TIMEOUT_S: Final = 2.0
 
 
 def _complete_state(incomplete: str) -> list[str]:
@@ -158,7 +158,7 @@ def _find_main(client: Client, sandbox: sandbox_pb2.Sandbox) -> sandbox_pb2.Exec
         return None
     request = sandbox_pb2.GetExecRequest(sandbox=sandbox.id, exec_id="main")
     try:
-        return client.call(lambda stubs: stubs.sandboxes.GetExec, request)
+        return client.call(lambda stubs: stubs.sandboxes.GetExec, request, _NODE_TIMEOUT_S)
     except PrismError:
         return None
 
@@ -169,9 +169,9 @@ def _find_history(client: Client, sandbox: sandbox_pb2.Sandbox) -> history_pb2.H
         return None
     request = history_pb2.GetHistoryRequest(sandbox=sandbox.id)
     try:
-        return client.call(lambda stubs: stubs.histories.GetHistory, request, _HISTORY_TIMEOUT_S)
+        return client.call(lambda stubs: stubs.histories.GetHistory, request, _NODE_TIMEOUT_S)
     except PrismError as error:
         if error.reason != DeadlineError.reason:
             return history_pb2.History(warning=error.message)
         advice = f"to wait longer: prismctl history info {sandbox.name}"
-        return history_pb2.History(warning=f"no answer within {_HISTORY_TIMEOUT_S:g}s; {advice}")
+        return history_pb2.History(warning=f"no answer within {_NODE_TIMEOUT_S:g}s; {advice}")

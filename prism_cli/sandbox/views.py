@@ -197,7 +197,8 @@ def info_rows(
 
 
 def _value(text: str) -> str:
-    return text if text.isprintable() and len(text) <= 200 else json.dumps(text)[:200]
+    shown = text if text.isprintable() else json.dumps(text)
+    return shown if len(shown) <= 200 else f"{shown[:200]}…"
 
 
 def _describe_state(sandbox: pb.Sandbox) -> str:
@@ -273,7 +274,7 @@ def memory_of(usage: pb.SandboxUsage) -> str:
 
 
 def disk_of(usage: pb.SandboxUsage) -> str:
-    """Return the size of the files in /workspace, and the limit."""
+    """Return the disk usage and the limit."""
     return _format_usage(usage, "disk_bytes", usage.limits.disk_bytes, format_bytes)
 
 

@@ -10,6 +10,7 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_contract import errors
 from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.prism import FakePrism
 
@@ -190,6 +191,42 @@ def test_watch_goes_on_after_a_broken_stream_and_a_compacted_revision(
     assert process.stderr.read() == b""
 
 
+def test_watch_does_not_report_a_sandbox_that_left_the_filter_as_deleted(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failures = [errors.CompactedError("compacted"), errors.PermissionDeniedError("the end")]
+
+    def miss_a_change(_: object) -> None:
+        fake.put("web", pb.SANDBOX_STATE_STOPPED)
+        raise failures.pop(0)
+
+    fake.put("web")
+    fake.put("other", pb.SANDBOX_STATE_LOST)
+    monkeypatch.setattr(fake, "WatchSandboxes", miss_a_change)
+    lines = inline("ls", "--watch", "--state", "ready", status=1).stdout.splitlines()
+    assert [line.split()[1] for line in lines] == [b"STATE", b"READY", b"STOPPED"]
+
+
+def test_info_does_not_wait_long_for_the_status_of_the_start_command(
+    inline: Run, fake: FakePrism
+) -> None:
+    fake.put("web", spec=pb.SandboxSpec(start_command={}))
+    fake.fail("GetExec", errors.NoLeaderError("no leader", retry_after_s=3))
+    assert b"the command of the image" in inline("sandbox", "info", "web", "--stale").stdout
+    assert len(fake.requests("GetExec")) == 1
+
+
+def test_info_marks_a_truncated_value(inline: Run, fake: FakePrism) -> None:
+    fake.put("web", spec=pb.SandboxSpec(env={"LONG": "x" * 300}))
+    assert "x…\n" in inline("sandbox", "info", "web").stdout.decode()
+
+
+def test_a_repeated_name_is_changed_once(inline: Run, fake: FakePrism) -> None:
+    fake.put("web")
+    inline("stop", "web", "web", "--no-wait")
+    assert len(fake.requests("StopSandbox")) == 1
+
+
 def test_pending_sandbox_is_explained_without_control_characters(
     inline: Run, fake: FakePrism
 ) -> None:
@@ -239,6 +276,12 @@ def test_logs_as_json_are_records(cli: Run, fake: FakePrism) -> None:
     shown = [(one["stream"], one["data"]) for one in records]
     assert shown == [("STDOUT", "a"), ("STDERR", "e\n"), ("STDOUT", "é")]
     assert result.stderr == b""
+
+
+def test_logs_as_json_show_an_incomplete_last_character(inline: Run, fake: FakePrism) -> None:
+    fake.logs = [piece(1, b"caf\xe9")]
+    lines = inline("-o", "json", "logs", "web").stdout.splitlines()
+    assert "".join(json.loads(line)["data"] for line in lines) == "caf\ufffd"
 
 
 def test_logs_are_unchanged_and_complete_after_a_broken_connection(
