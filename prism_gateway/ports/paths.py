@@ -67,11 +67,15 @@ class PortPath:
 
         return send_safely
 
+    def _add_prefix(self, location: bytes) -> bytes:
+        is_path = location.startswith(b"/") and location[1:2] not in (b"/", b"\\")
+        # A program that reads X-Forwarded-Prefix has added the prefix itself.
+        has_prefix = location.startswith(self.prefix)
+        return self.prefix + location if is_path and not has_prefix else location
+
     def _make_safe(self, headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         safe_headers = [
-            (name, self.prefix + value)
-            if name == b"location" and value.startswith(b"/") and value[1:2] not in (b"/", b"\\")
-            else (name, value)
+            (name, self._add_prefix(value) if name == b"location" else value)
             for name, value in remove_pairs(headers, _FOR_ALL_PAGES)
         ]
         if all(name != _ALLOW_READING[0] for name, _ in safe_headers):
@@ -132,7 +136,8 @@ async def answer_preflight(scope: Scope, send: Send) -> bool:
     answer = [
         _ALLOW_READING,
         (b"access-control-allow-methods", b"*"),
-        (b"access-control-allow-headers", b"*"),
+        # The Fetch standard excludes Authorization from the wildcard.
+        (b"access-control-allow-headers", b"*, authorization"),
         (b"access-control-max-age", b"600"),
     ]
     await send_response(send, 204, headers=answer)

@@ -150,8 +150,10 @@ class PortProxy:
             )
             if access.new_host:
                 scope[NEW_HOST] = access.new_host
+            needs_cookie = credentials.wants_cookie and not access.is_open
             if (
                 _can_repeat(scope)
+                and not needs_cookie
                 and (program := self._pool.take(tunnel.key))
                 and await self._reuse(program, scope, receive, send)
             ):
@@ -177,7 +179,7 @@ class PortProxy:
             body = {"sandboxId": target.sandbox, "port": target.port, "code": 502}
             await send_json(send, 502, {**body, "message": message})
             return
-        if scope["type"] == "http" and not (credentials.wants_cookie and secret):
+        if scope["type"] == "http" and not needs_cookie:
             await self._exchange(ProgramConnection(tunnel), scope, receive, send)
             return
         try:

@@ -74,6 +74,9 @@ async def forward_request(
 async def _send_response(program: ProgramConnection, send: Send) -> None:
     status, fields = await program.read_head()
     answer = headers.to_client(fields)
+    if status in (204, 304):
+        # These never have a body, but uvicorn would demand one of this length.
+        answer = headers.remove_pairs(answer, {b"content-length"})
     await send({"type": "http.response.start", "status": status, "headers": answer})
     data = await program.read_body()
     while data:

@@ -23,6 +23,7 @@ from prism_gateway.ports.credentials import NEW_HOST
 from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.responses import (
     DisconnectedError,
+    Message,
     Receive,
     RefusedError,
     Scope,
@@ -33,6 +34,9 @@ from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
 #: Maximum size of a message. ASGI passes only complete messages, so each is in memory as a whole.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
+#: How long a program has to confirm the close of a client. Closing the tunnel at once would discard
+#: the client's last messages that are still in transit.
+_CLOSE_TIMEOUT_S: Final = 2.0
 #: Headers that are not forwarded, because the handshake with the program has its own.
 _HANDSHAKE_HEADERS: Final = frozenset(
     {
@@ -58,23 +62,38 @@ async def forward_websocket(tunnel: Tunnel, scope: Scope, receive: Receive, send
     await receive()  # the client's request
     program = await _open(tunnel, scope, send)
 
-    async def send_to_program() -> None:
-        while True:
-            message = await receive()
-            is_last = message["type"] == "websocket.disconnect"
-            event: Event
-            if is_last:
-                event = CloseConnection(message.get("code") or 1000)
-            elif message.get("text") is not None:
-                event = TextMessage(message["text"])
-            else:
-                event = BytesMessage(message["bytes"])
-            with suppress(LocalProtocolError):  # the program has closed the WebSocket meanwhile
-                await tunnel.write(program.send(event))
-            if is_last:
-                return
+    closing = asyncio.timeout(None)
 
-    await run_until_first_ends(_send_to_client(program, tunnel, send), send_to_program())
+    def begin_closing() -> None:
+        if closing.when() is None:
+            closing.reschedule(asyncio.get_running_loop().time() + _CLOSE_TIMEOUT_S)
+
+    async def send_or_drop(message: Message) -> None:
+        try:
+            await send(message)
+        except DisconnectedError:
+            begin_closing()
+
+    async def send_to_program() -> None:
+        while (message := await receive())["type"] != "websocket.disconnect":
+            text = message.get("text")
+            event = BytesMessage(message["bytes"]) if text is None else TextMessage(text)
+            await _send_event(program, tunnel, event)
+        begin_closing()
+        close = CloseConnection(message.get("code") or 1000, message.get("reason") or None)
+        await _send_event(program, tunnel, close)
+        await asyncio.Event().wait()  # until `_send_to_client` reads the program's close frame
+
+    with suppress(TimeoutError):
+        async with closing:
+            await run_until_first_ends(
+                _send_to_client(program, tunnel, send_or_drop), send_to_program()
+            )
+
+
+async def _send_event(program: TurnSocket, tunnel: Tunnel, event: Event) -> None:
+    with suppress(LocalProtocolError):  # either side has closed the WebSocket meanwhile
+        await tunnel.write(program.send(event))
 
 
 async def _open(tunnel: Tunnel, scope: Scope, send: Send) -> TurnSocket:
@@ -147,9 +166,9 @@ async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> No
                     parts = []
                     size = 0
             elif isinstance(event, Ping):
-                await tunnel.write(program.send(event.response()))
+                await _send_event(program, tunnel, event.response())
             elif isinstance(event, CloseConnection):
-                await tunnel.write(program.send(event.response()))
+                await _send_event(program, tunnel, event.response())
                 reason = event.reason or ""
                 await send({"type": "websocket.close", "code": event.code, "reason": reason})
                 return

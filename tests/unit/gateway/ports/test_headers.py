@@ -10,7 +10,7 @@ import pytest
 from wsproto.utilities import generate_accept_token
 
 from prism_gateway.ports.headers import to_program
-from prism_gateway.ports.paths import enter_path
+from prism_gateway.ports.paths import answer_preflight, enter_path
 from prism_gateway.ports.programs import ProgramConnection
 from prism_gateway.ports.requests import forward_request
 from prism_gateway.ports.websocket import forward_websocket
@@ -55,7 +55,7 @@ async def test_headers_of_a_page_are_removed_also_in_early_hints_and_trailers() 
 async def test_headers_of_an_accepted_websocket_are_removed() -> None:
     async def read() -> bytes:
         if send.called:
-            await asyncio.Event().wait()
+            return b"\x88\x00"  # a close frame
         [key] = re.findall(rb"(?i)sec-websocket-key: (\S+)", tunnel.write.call_args.args[0])
         head = b"HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         return head + b"Sec-WebSocket-Accept: %b\r\n%b\r\n" % (generate_accept_token(key), LINES)
@@ -87,3 +87,28 @@ def test_the_console_loads_nothing_from_a_sandbox(kind: bytes) -> None:
     with pytest.raises(RefusedError) as refused:
         enter_path({"type": "http", "raw_path": b"/ports/sb-1/80/evil.js", "headers": headers})
     assert refused.value.status == 403
+
+
+@pytest.mark.parametrize("status", [204, 304])
+async def test_a_response_that_cannot_have_a_body_announces_no_length(status: int) -> None:
+    tunnel = AsyncMock()
+    tunnel.read.side_effect = [b"HTTP/1.1 %d -\r\nContent-Length: 5\r\n\r\n" % status]
+    send = AsyncMock()
+    await forward_request(ProgramConnection(tunnel), request(), asyncio.Event().wait, send)
+    assert headers_of(send) == []
+
+
+@pytest.mark.parametrize("location", [b"/login", b"/ports/sb-1/80/login"])
+async def test_a_redirect_has_the_prefix_once(location: bytes) -> None:
+    path = enter_path(request(path=b"/ports/sb-1/80/"))
+    assert path is not None
+    send = AsyncMock()
+    await path.wrap(send)({"type": "http.response.start", "headers": [(b"location", location)]})
+    assert (b"location", b"/ports/sb-1/80/login") in headers_of(send)
+
+
+async def test_a_page_may_send_authorization_to_its_program() -> None:
+    headers = [(b"origin", b"null"), (b"access-control-request-method", b"GET")]
+    send = AsyncMock()
+    await answer_preflight({"type": "http", "method": "OPTIONS", "headers": headers}, send)
+    assert b"authorization" in dict(headers_of(send))[b"access-control-allow-headers"]

@@ -1,0 +1,84 @@
+"""The proxy for ports, between a fake client and a fake program."""
+
+import asyncio
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Request, TextMessage
+
+from prism_gateway.hosts import SandboxPort
+from prism_gateway.ports import proxy, websocket
+from prism_gateway.ports.credentials import Access
+from prism_gateway.responses import DisconnectedError, Message, Scope
+
+TARGET = SandboxPort("sb-0123456789abcdef0123", 8000)
+
+
+def request(accept: bytes = b"*/*") -> Scope:
+    return {
+        "type": "http",
+        "method": "GET",
+        "scheme": "http",
+        "raw_path": b"/",
+        "query_string": b"prism-ticket=secret",
+        "headers": [(b"host", b"app"), (b"accept", accept)],
+    }
+
+
+async def test_a_browser_gets_its_cookie_although_a_connection_is_idle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tunnel = AsyncMock(is_readable=False, close=Mock(), read_ahead=Mock())
+    tunnel.read.return_value = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(proxy, "Tunnel", lambda *_: tunnel)
+    cluster = MagicMock(find=lambda name: (None, name))
+    ports = proxy.PortProxy(cluster, Mock(), AsyncMock(return_value=Access(is_open=False)), {}, 60)
+    for accept, status in ((b"*/*", 200), (b"text/html", 303)):
+        send = AsyncMock()
+        await ports.app_for(TARGET)(request(accept), AsyncMock(), send)
+        assert send.call_args_list[0].args[0]["status"] == status
+
+
+class EchoTunnel:
+    """A tunnel to a WebSocket server that lags behind: it handles one write for each read."""
+
+    def __init__(self, *, confirms_close: bool) -> None:
+        self.confirms_close = confirms_close
+        self.server = WSConnection(ConnectionType.SERVER)
+        self.in_transit: asyncio.Queue[bytes] = asyncio.Queue()
+        self.write = self.in_transit.put
+        self.events: list[Event] = []
+
+    async def read(self) -> bytes:
+        self.server.receive_data(await self.in_transit.get())
+        [event] = self.server.events()
+        if isinstance(event, Request):
+            return self.server.send(AcceptConnection())
+        self.events.append(event)
+        if isinstance(event, TextMessage):
+            return self.server.send(event) + self.server.send(Ping())
+        if not self.confirms_close:
+            await asyncio.Event().wait()
+        return self.server.send(event)
+
+
+@pytest.mark.parametrize("confirms_close", [True, False])
+async def test_the_last_messages_before_a_close_reach_the_program(
+    monkeypatch: pytest.MonkeyPatch, confirms_close: bool
+) -> None:
+    async def send(message: Message) -> None:
+        if message["type"] != "websocket.accept":
+            raise DisconnectedError
+
+    limit_s = 600 if confirms_close else 0.001
+    monkeypatch.setattr("prism_gateway.ports.websocket._CLOSE_TIMEOUT_S", limit_s)
+    messages = [
+        {"type": "websocket.connect"},
+        *({"type": "websocket.receive", "text": text} for text in "ab"),
+        {"type": "websocket.disconnect", "code": 4000, "reason": "done"},
+    ]
+    tunnel: Any = EchoTunnel(confirms_close=confirms_close)
+    await websocket.forward_websocket(tunnel, request(), AsyncMock(side_effect=messages), send)
+    assert tunnel.events == [TextMessage("a"), TextMessage("b"), CloseConnection(4000, "done")]
