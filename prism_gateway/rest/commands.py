@@ -1,6 +1,8 @@
 """Runs a command for an HTTP client, and repeats it if its sandbox moves (docs/adr/0251)."""
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -9,7 +11,7 @@ from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_contract.direct import USE_CONTROL_PLANE
-from prism_contract.errors import PrismError, SandboxSavedError
+from prism_contract.errors import InvalidArgumentError, PrismError, SandboxSavedError
 from prism_contract.limits import AMOUNT_MAX
 from prism_contract.repeats import add_output
 
@@ -17,11 +19,14 @@ from prism_contract.repeats import add_output
 async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncIterator[Any]:
     """Yield the responses of Exec, as if one call had brought them. Raises a PrismError."""
     first, *inputs = requests
+    if inputs and first.start.detach:
+        raise InvalidArgumentError("detach: the call ends at the start, so it cannot send input")
     received = first.start.received
     reconnection = Reconnection(connection)
     run = 0
     while True:
         stream = None
+        sending: asyncio.Task[None] | None = None
         try:
             stream = await RequestStream.open(
                 connection, lambda it: it.sandboxes.Exec, first, reconnection.attempts
@@ -39,8 +44,9 @@ async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncI
                         yield response
                     if first.start.detach or response.started.HasField("exit"):
                         return
-                    if response.started.stdin_sequence < AMOUNT_MAX:  # else it has ended
-                        await _send_input(stream, inputs, is_same_run=0 < run == earlier_run)
+                    is_input_open = response.started.stdin_sequence < AMOUNT_MAX
+                    if is_input_open and sending is None:
+                        sending = _start_input(stream, inputs, is_same_run=0 < run == earlier_run)
                     continue
                 if run and response.HasField("output"):
                     add_output(received, response.output.stream, response.output.data)
@@ -57,16 +63,24 @@ async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncI
                 raise
             await reconnection.wait(error)
         finally:
+            if sending is not None:
+                sending.cancel()
             if stream is not None:
                 stream.cancel()
 
 
-async def _send_input(
+def _start_input(
     stream: RequestStream, inputs: Sequence[pb.ExecRequest], *, is_same_run: bool
-) -> None:
+) -> asyncio.Task[None]:
+    """Send the input in a task, because a command stops reading while its output is unread."""
     if inputs and is_same_run:
         text = "the connection to the command broke, and a part of its input may be missing"
         raise ClientError(text, reason="INPUT_INCOMPLETE")
-    for request in inputs:
-        await stream.write(request)
-    await stream.end()
+
+    async def send() -> None:
+        with suppress(PrismError):  # the reader of the stream gets the same error
+            for request in inputs:
+                await stream.write(request)
+            await stream.end()
+
+    return asyncio.get_running_loop().create_task(send())

@@ -216,7 +216,7 @@ def _set_value(target: Any, field: FieldDescriptor, name: str, value: bytes) -> 
             getattr(target, field.name).append(converted)
         else:
             setattr(target, field.name, converted)
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, TypeError, KeyError, OverflowError):
         text = shorten(value.decode(errors="replace"))
         raise InvalidArgumentError(f"{name}: {text} is not a valid value", field=name) from None
 

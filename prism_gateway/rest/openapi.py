@@ -103,7 +103,8 @@ _PARAMETERS: Final[dict[str, Schema]] = {
     "Timeout": {
         "name": "Prism-Timeout",
         "in": "header",
-        "description": "Limit for the call in seconds. Default: 30; 600 for calls that copy disks.",
+        "description": "Limit for the call in seconds. Default: 30; 600 for calls that use a "
+        "sandbox or copy disks.",
         "schema": {"type": "integer", "minimum": 1, "maximum": 3600},
     },
     "KnownRecoveries": {

@@ -42,10 +42,10 @@ async def download(call: Call, receive: Receive, send: Send) -> None:
     responses = call.responses()
     # Read the first part before the response begins, so that an error gets its own HTTP status.
     first = await anext(responses, None)
+    _check_problems(first)
 
     async def contents() -> AsyncIterator[bytes]:
         if first is not None:
-            _check_problems(first)
             yield getattr(first, field)
         async for response in responses:
             _check_problems(response)

@@ -26,7 +26,7 @@ from prism.volume.v1 import volume_pb2
 from prism_client.aio.links import Stubs
 from prism_gateway.responses import RefusedError
 
-#: The services of the API, by the names of their stubs in `prism_client.aio.connection.Stubs`.
+#: The services of the API, by the names of their stubs in `prism_client.aio.links.Stubs`.
 SERVICES: Final[dict[str, ServiceDescriptor]] = {
     "sandboxes": sandbox_pb2.DESCRIPTOR.services_by_name["SandboxService"],
     "snapshots": snapshot_pb2.DESCRIPTOR.services_by_name["SnapshotService"],

@@ -170,3 +170,8 @@ async def test_other_requests_are_served_while_a_long_list_is_written() -> None:
         turns += 1
     assert turns > 2
     assert writing.result() == [to_json(answer)]
+
+
+def test_an_infinite_duration_in_the_query_is_refused() -> None:
+    with pytest.raises(InvalidArgumentError):
+        set_field(pb.ExecStart(), "timeout", b"1.5e400s")
