@@ -24,7 +24,14 @@ DIRECTORY: Final = "/volume"
 _IDLE_S: Final = 60.0
 #: How often a request tries to find or start the sandbox before it fails.
 _ATTEMPTS: Final = 3
-_ENDED: Final = (pb.SANDBOX_STATE_FAILED, pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING)
+#: A sandbox in another state will not become ready by itself, so it is replaced.
+_USABLE: Final = (
+    pb.SANDBOX_STATE_QUEUED,
+    pb.SANDBOX_STATE_PENDING,
+    pb.SANDBOX_STATE_SCHEDULED,
+    pb.SANDBOX_STATE_STARTING,
+    READY,
+)
 
 
 def _name(volume: volume_pb2.Volume) -> str:
@@ -69,14 +76,19 @@ async def _find(connection: Connection, volume: volume_pb2.Volume) -> pb.Sandbox
         return None
     if found.name != _name(volume) or found.state == pb.SANDBOX_STATE_DELETED:
         return None
-    if found.state in _ENDED:
-        await close(connection, volume)
+    if found.state not in _USABLE:
+        # By id: another request may already have started a replacement with the same name.
+        await _delete(connection, found.id)
         return None
     return found
 
 
 async def close(connection: Connection, volume: volume_pb2.Volume) -> None:
     """Delete the sandbox of a volume, if there is one, and wait until it has ended."""
-    request = pb.DeleteSandboxRequest(sandbox=_name(volume), force=True, wait=True)
-    with suppress(NotFoundError):
+    await _delete(connection, _name(volume))
+
+
+async def _delete(connection: Connection, sandbox: str) -> None:
+    request = pb.DeleteSandboxRequest(sandbox=sandbox, force=True, wait=True)
+    with suppress(NotFoundError, SandboxGoneError):
         await connection.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request)

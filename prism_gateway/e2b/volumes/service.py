@@ -11,11 +11,13 @@ from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.volumes import list_volumes
+from prism_contract.errors import NotFoundError
+from prism_contract.names import shorten
 from prism_gateway.cluster import get_caller
 from prism_gateway.e2b.fields import get_text, read_fields, route
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
-from prism_gateway.e2b.volumes.names import find_volume, public_id
+from prism_gateway.e2b.volumes.names import find_volume, project_of, public_id
 from prism_gateway.responses import RefusedError
 
 
@@ -57,12 +59,12 @@ class Volumes:
 
     async def _get(self, request: Request) -> Response:
         connection = self._connect(request)
-        volume = await find_volume(connection, request.path_params["id"])
+        volume = await _find_own(connection, request.path_params["id"])
         return JSONResponse(await self._describe(connection, volume))
 
     async def _delete(self, request: Request) -> Response:
         connection = self._connect(request)
-        volume = await find_volume(connection, request.path_params["id"])
+        volume = await _find_own(connection, request.path_params["id"])
         await host.close(connection, volume)
         removal = pb.DeleteVolumeRequest(name=volume.name)
         await connection.call(lambda stubs: stubs.volumes.DeleteVolume, removal)
@@ -79,3 +81,11 @@ class Volumes:
             "name": volume.name,
             "token": self._settings.access.token(volume.id, key, "volume"),
         }
+
+
+async def _find_own(connection: Connection, volume_id: str) -> pb.Volume:
+    """Return a volume of the caller's project. Another project can use the same volume name."""
+    project = (await get_caller(connection)).project
+    if project_of(volume_id) not in ("", project):
+        raise NotFoundError(f"volume {shorten(volume_id)} was not found in project {project}")
+    return await find_volume(connection, volume_id)

@@ -1,0 +1,39 @@
+"""Which volumes and sandboxes the E2B API for volumes deletes."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.access.v1.access_pb2 import Caller
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.volume.v1.volume_pb2 import Volume
+
+from prism_contract.errors import NotFoundError
+from prism_gateway.e2b.volumes import host
+from prism_gateway.e2b.volumes.service import Volumes
+
+VOLUME = Volume(id="vol-1", name="data")
+
+
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+async def test_an_id_of_another_project_does_not_name_the_callers_volume(method: str) -> None:
+    answers = {"GetCallerRequest": Caller(project="production"), "GetVolumeRequest": VOLUME}
+    connection = AsyncMock()
+    connection.call.side_effect = lambda _, request: answers.get(request.DESCRIPTOR.name)
+    routes = Volumes(lambda _: connection, Mock()).routes()
+    [route] = (it for it in routes if it.path == "/volumes/{id}" and method in (it.methods or ()))
+    with pytest.raises(NotFoundError):
+        await route.endpoint(Mock(path_params={"id": "staging.data"}, query_params={}, scope={}))
+
+
+@pytest.mark.parametrize(
+    "state", [pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_STOPPED, pb.SANDBOX_STATE_PAUSED]
+)
+async def test_a_sandbox_that_cannot_serve_files_is_deleted_by_id_and_replaced(
+    monkeypatch: pytest.MonkeyPatch, state: pb.SandboxState
+) -> None:
+    connection = AsyncMock()
+    connection.call.return_value = pb.Sandbox(id="old", name="files-vol-1", state=state)
+    monkeypatch.setattr(host, "wait_until", AsyncMock())
+    monkeypatch.setattr(host, "start_sandbox", AsyncMock(return_value=(None, pb.Sandbox(id="new"))))
+    assert (await host.open_volume(connection, VOLUME, "busybox")).id == "new"
+    assert connection.call.call_args.args[1].sandbox == "old"
