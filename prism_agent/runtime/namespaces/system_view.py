@@ -7,21 +7,33 @@ Many files in /proc describe them too, so the launcher masks those files
 """
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from prism_agent.linux.cgroups import Cgroups
 
 _HOST: Final = Path("/sys")
+#: The files that describe a cache of a CPU.
+_CACHE_FILES: Final = (
+    "allocation_policy", "coherency_line_size", "id", "level", "number_of_sets",
+    "physical_line_partition", "shared_cpu_list", "shared_cpu_map", "size", "type",
+    "ways_of_associativity", "write_policy",
+)  # fmt: skip
+#: The files that describe the position of a CPU. `ppin`, its serial number, must stay hidden.
+_TOPOLOGY_FILES: Final = (
+    "cluster_cpus", "cluster_cpus_list", "cluster_id", "core_cpus", "core_cpus_list", "core_id",
+    "core_siblings", "core_siblings_list", "die_cpus", "die_cpus_list", "die_id", "package_cpus",
+    "package_cpus_list", "physical_package_id", "thread_siblings", "thread_siblings_list",
+)  # fmt: skip
 #: Files that are copied from the host, below /sys. They never change while it runs.
 _COPIED_FILES: Final = (
     "devices/system/cpu/kernel_max",
     "devices/system/cpu/online",
     "devices/system/cpu/possible",
     "devices/system/cpu/present",
-    "devices/system/cpu/cpu*/cache/index*/[!u]*",  # without `uevent`, which cannot be read
-    "devices/system/cpu/cpu*/topology/*",
+    *(f"devices/system/cpu/cpu*/cache/index*/{name}" for name in _CACHE_FILES),
+    *(f"devices/system/cpu/cpu*/topology/{name}" for name in _TOPOLOGY_FILES),
     "devices/system/node/online",
     "devices/system/node/possible",
     "devices/system/node/node*/cpulist",
@@ -79,8 +91,9 @@ class SystemView:
                     (cgroup_root / controller).symlink_to(name)
         for name in _DIRECTORIES:
             _create_directory(self.directory / name, self.directory)
-        for name, content in _read_host_files():
-            path = self.directory / name
+        copies = {self.directory / name: content for name, content in _read_host_files()}
+        _remove_other_files(self.directory / "devices", copies)
+        for path, content in copies.items():
             _create_directory(path.parent, self.directory)
             _write(path, content)
         _create_directory(self._covers / "empty-directory", self._covers)
@@ -111,6 +124,17 @@ def _create_directory(path: Path, root: Path) -> None:
             _create_directory(path.parent, root)
         path.mkdir(parents=path == root)
         path.chmod(0o755)
+
+
+def _remove_other_files(directory: Path, keep: Container[Path]) -> None:
+    """Remove the files that only an earlier agent has copied, and directories that become empty."""
+    for path in sorted(directory.rglob("*"), reverse=True):
+        if path in keep:
+            continue
+        if not path.is_dir():
+            path.unlink()
+        elif not any(path.iterdir()):
+            path.rmdir()
 
 
 def _write(path: Path, content: bytes) -> None:
