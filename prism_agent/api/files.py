@@ -22,6 +22,7 @@ from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.names import generate_id, validate_request_id
 from prism_contract.repeats import FileChange
 from prism_contract.rpc.status import failure_metadata
+from prism_contract.threads import join
 from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -250,7 +251,10 @@ async def _write_file(
         if request.HasField("modify_time"):
             modified_ns = _modified_ns(request)
         await _write(file, request)
-    return await file.finish(mode, modified_ns, first.attributes)
+    # Finish even if the client hangs up. A virtual machine interrupts a call soon after its end,
+    # which could leave a file half overwritten.
+    finishing = file.finish(mode, modified_ns, first.attributes)
+    return await join(asyncio.get_running_loop().create_task(finishing))
 
 
 def _check_mode(mode: int) -> None:

@@ -77,6 +77,8 @@ class FileCall:
         if self._closing is not None:
             raise SandboxGoneError(self._end_reason)
         try:
+            # The sandbox can block the thread. It is safe to abandon, because `end` stops it, and
+            # closes its files only after it has returned.
             return await start_in_thread(
                 self._work.run,
                 lambda: self._run_in_thread(work, *arguments, **named),

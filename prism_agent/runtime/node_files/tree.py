@@ -344,7 +344,7 @@ class SandboxFiles:
             self._refuse_mount_point(directory, name)
             system.rename(source_name, name, src_dir_fd=source_directory, dst_dir_fd=directory)
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
-        return self.info(self.absolute(target, "target_path"), status)
+        return self.info(self.absolute(target, "target_path"), status, name, directory)
 
     def remove(self, path: str, recursive: bool) -> None:
         """Remove a file, a link or a directory. A directory must be empty unless `recursive`."""

@@ -3,6 +3,7 @@
 All functions block, and run in the thread of `SandboxFiles`.
 """
 
+import contextlib
 import errno
 import os
 import stat
@@ -16,9 +17,9 @@ from prism_agent.runtime.node_files.attributes import set_attributes
 from prism_agent.runtime.node_files.tree import MODE_NEW, SandboxFiles
 from prism_contract.limits import MIB
 from prism_formats.archive.system import system
-from prism_formats.checkpoints import checkpoint
+from prism_formats.checkpoints import StoppedError, checkpoint
 
-#: Bytes that are copied between two checks whether the sandbox has ended.
+#: Bytes that are copied before other threads of the project get a turn.
 _COPY_BYTES: Final = 64 * MIB
 
 
@@ -28,6 +29,7 @@ class PendingFile:
     def __init__(self, tree: SandboxFiles, path: str) -> None:
         self._tree = tree
         self._path = path
+        self._size = 0
         with translate_os_errors(path):
             self._directory, self._name = tree.parent_of_file(path)
             self._descriptor = tree.create_temporary(self._directory)
@@ -38,6 +40,7 @@ class PendingFile:
         with translate_os_errors(self._path):
             while view:
                 view = view[system.write(self._descriptor, view) :]
+        self._size += len(data)
 
     def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
@@ -58,7 +61,7 @@ class PendingFile:
             file = self._descriptor
             if is_copied := old is not None and not self._can_replace(*old):
                 file = self._tree.open_old(self._path)
-                _copy(self._descriptor, file)
+                _overwrite(self._descriptor, file, self._size)
                 for name in _attributes_of(file):
                     if name.startswith("user."):
                         system.removexattr(file, name)
@@ -94,18 +97,30 @@ class PendingFile:
         return True
 
 
-def _copy(source: int, target: int) -> None:
-    """Replace the content of `target` with the content of `source`."""
-    system.ftruncate(target, 0)
-    done = 0
-    size = system.fstat(source).st_size
-    while done < size:
-        copied = system.sendfile(target, source, done, min(size - done, _COPY_BYTES))
+def _overwrite(source: int, target: int, size: int) -> None:
+    """Replace the content of `target` with the first `size` bytes of `source`."""
+    old_size = system.fstat(target).st_size
+    try:
+        # Begin with the part that needs new space, so that a full disk leaves the old content.
+        _copy(source, target, old_size, size)
+    except OSError:
+        system.ftruncate(target, old_size)
+        raise
+    system.ftruncate(target, size)
+    _copy(source, target, 0, min(old_size, size))
+
+
+def _copy(source: int, target: int, offset: int, end: int) -> None:
+    """Copy a range of bytes, even if the call ends meanwhile: a partial copy would lose data."""
+    system.lseek(target, offset, os.SEEK_SET)
+    while offset < end:
+        copied = system.sendfile(target, source, offset, min(end - offset, _COPY_BYTES))
         if not copied:
             # Without O_TMPFILE, the new file has a name, and code in the sandbox can shorten it.
             raise OSError(errno.EIO, "the new file was changed while it was written")
-        checkpoint()
-        done += copied
+        with contextlib.suppress(StoppedError):
+            checkpoint()
+        offset += copied
 
 
 def _attributes_of(file: int | str) -> list[str]:

@@ -3,10 +3,13 @@
 import asyncio
 import os
 import threading
-from unittest.mock import Mock
+from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.api.files import FileService
 from prism_agent.runtime.node_files.call import FileCall
 from tests.rigs.waiting import WAIT_S, until
 
@@ -34,3 +37,24 @@ async def test_the_root_is_closed_after(fault: str, monkeypatch: pytest.MonkeyPa
             may_end.set()
         await asyncio.wait([call.end()])
         await until(lambda: pipe.read(1) == b"")
+
+
+async def test_a_hang_up_after_the_last_data_lets_the_write_finish() -> None:
+    finished = asyncio.Event()
+
+    async def requests() -> AsyncIterator[sandbox_pb2.WriteFileRequest]:
+        yield sandbox_pb2.WriteFileRequest(sandbox="sb", path="/f")
+
+    async def finish(*_: object) -> None:
+        writing.cancel()
+        await asyncio.sleep(0)  # the cancellation would arrive here
+        finished.set()
+
+    sandboxes = MagicMock(histories=Mock(gate=lambda _: None, find=lambda _: None))
+    call = sandboxes.open_files.return_value.__aenter__.return_value
+    call.create.return_value = AsyncMock(finish=finish)
+    service = Mock(wraps=FileService)(sandboxes)  # for mypy, the class is abstract
+    writing = asyncio.get_running_loop().create_task(service.WriteFile(requests(), Mock()))
+    with pytest.raises(asyncio.CancelledError):
+        await writing
+    assert finished.is_set()

@@ -1,5 +1,6 @@
 """Writes to files that code in the sandbox changes meanwhile."""
 
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -11,7 +12,7 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.turns import ProjectWork
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import DiskFullError, WrongStateError
 from prism_formats.checkpoints import StoppedError
 
 
@@ -53,7 +54,7 @@ def test_a_shortened_new_file_does_not_keep_the_thread_busy(
     assert not new.exists()
 
 
-def test_a_copy_into_an_old_file_ends_with_the_sandbox(tmp_path: Path) -> None:
+def test_a_copy_into_an_old_file_does_not_begin_after_the_call_ended(tmp_path: Path) -> None:
     old = tmp_path / "old"
     old.write_text("old")
     (tmp_path / "link").hardlink_to(old)
@@ -65,3 +66,38 @@ def test_a_copy_into_an_old_file_ends_with_the_sandbox(tmp_path: Path) -> None:
     with pytest.raises(StoppedError):
         work.run(lambda: pending.finish(0, None, {}))
     files.close()
+
+
+@pytest.mark.parametrize(
+    ("fault", "new", "result"),
+    [("stop", "1234567", "1234567"), ("stop", "12", "12"), ("full disk", "1234567", "old")],
+)
+def test_an_overwrite_in_place_leaves_the_old_or_the_new_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, new: str, result: str
+) -> None:
+    (tmp_path / "old").write_text("old")
+    (tmp_path / "link").symlink_to("old")
+    work = ProjectWork("")
+    send = os.sendfile
+
+    def send_one_byte(target: int, source: int, offset: int, _size: int) -> int:
+        if fault == "stop":
+            work.stop()
+        elif offset > 4:
+            raise OSError(errno.ENOSPC, "")
+        return send(target, source, offset, 1)
+
+    monkeypatch.setattr(os, "sendfile", send_one_byte)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    pending = PendingFile(files, "/link")
+    pending.write(new.encode())
+    with contextlib.closing(files), contextlib.suppress(StoppedError, DiskFullError):
+        work.run(lambda: pending.finish(0, None, {}))
+    assert (tmp_path / "old").read_text() == result
+
+
+def test_a_moved_link_is_described_with_its_target(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("target")
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    with contextlib.closing(files):
+        assert files.move("/link", "/moved").link_target == "target"
