@@ -20,8 +20,8 @@ from prism_agent.runtime.node_files.watch_events import (
     EventBatch,
     is_temporary,
 )
-from prism_agent.runtime.node_files.watched_tree import Directory, WatchedTree
-from prism_contract.errors import NotFoundError, SandboxGoneError
+from prism_agent.runtime.node_files.watched_tree import GONE_REASONS, Directory, WatchedTree
+from prism_contract.errors import NotFoundError, SandboxGoneError, WrongStateError
 from prism_formats.checkpoints import checkpoint
 
 #: Events that are read at once: about 1,000.
@@ -111,7 +111,9 @@ class DirectoryWatch:
         old.close()
         try:
             self._tree.start()
-        except NotFoundError:
+        except (NotFoundError, WrongStateError) as error:
+            if error.reason not in GONE_REASONS:
+                raise
             self._end(batch)
         else:
             batch.add(OVERFLOW, self._path, is_directory=True)
@@ -192,10 +194,13 @@ class DirectoryWatch:
     def _appear(
         self, directory: Directory, name: str, is_directory: bool, batch: EventBatch
     ) -> None:
-        if not is_temporary(name, is_directory) and self._tree.appear(
-            directory, name, is_directory
-        ):
+        if is_temporary(name, is_directory):
+            return
+        if self._tree.appear(directory, name, is_directory):
             batch.add(CREATED, self._tree.join(directory, name), is_directory)
+        elif not is_directory:
+            # A listing has reported this name, but a rename may have replaced the file since.
+            batch.add(MODIFIED, self._tree.join(directory, name), is_directory)
 
     def _disappear(
         self, directory: Directory, name: str, is_directory: bool, batch: EventBatch

@@ -48,7 +48,9 @@ class EventBatch:
         """Add an event."""
         if self.is_full:
             return
-        if kind != MODIFIED:
+        if kind == MOVED and is_directory:
+            self._modified.clear()  # the paths below the directory now name other files
+        elif kind != MODIFIED:
             self._modified.discard(path)
         elif path in self._modified:
             return

@@ -41,7 +41,7 @@ _EVENTS: Final = (
 )
 #: Errors for a directory that is not where it was a moment ago.
 _GONE_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
-_GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
+GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
 
 
 class Directory:
@@ -268,7 +268,7 @@ class WatchedTree:
             try:
                 top = stack.enter_context(self._files.opened_directory(self._path))
             except (NotFoundError, WrongStateError) as error:
-                if error.reason not in _GONE_REASONS:
+                if error.reason not in GONE_REASONS:
                     raise
                 return False
             with translate_os_errors(self._path):

@@ -281,3 +281,32 @@ def test_a_limit_of_the_kernel_is_named(watched: Watched, monkeypatch: pytest.Mo
     monkeypatch.setattr(inotify, "Inotify", Mock(side_effect=OSError(errno.EMFILE, "")))
     with pytest.raises(QueueFullError, match="max_user_instances"):
         DirectoryWatch(watched.files, "/w", False, Mock())
+
+
+def test_replacing_a_file_of_a_new_directory_is_reported(watched: Watched) -> None:
+    (watched.path / "new").mkdir()
+    (watched.path / "new/f").touch()
+    watched.events()
+    PendingFile(watched.files, "/w/new/f").finish(0, None, {})
+    assert watched.short() == [(MODIFIED, "new/f")]
+
+
+def test_changes_of_two_files_that_had_the_same_path_are_both_reported(watched: Watched) -> None:
+    for name in "ab":
+        (watched.path / name).mkdir()
+        (watched.path / name / "f").touch()
+    watched.events()
+    (watched.path / "a/f").write_text("1")
+    (watched.path / "a").rename(watched.path / "c")
+    (watched.path / "b").rename(watched.path / "a")
+    (watched.path / "a/f").write_text("2")
+    assert watched.short() == [(MODIFIED, "a/f"), (MOVED, "c"), (MOVED, "a"), (MODIFIED, "a/f")]
+
+
+def test_a_directory_that_became_a_file_during_an_overflow_is_removed(watched: Watched) -> None:
+    (watched.path / "a").touch()
+    # A move there and back looks like an exchange, which counts as an overflow.
+    (watched.path / "a").rename(watched.path / "b").rename(watched.path / "a")
+    shutil.rmtree(watched.path)
+    watched.path.touch()
+    assert watched.short() == [(REMOVED, "/w")]
