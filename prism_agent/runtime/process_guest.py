@@ -119,6 +119,7 @@ class ProcessGuest:
             self._user_thread = ThreadPoolExecutor(1, "prism-users")
         work = ProjectWork(self._location.project)
         try:
+            # Safe to abandon: the thread only reads, and closes its own descriptors.
             return await start_in_thread(
                 work.run, lambda: self._find_user(text), pool=self._user_thread
             )

@@ -6,6 +6,7 @@ still take minutes if the code keeps its directory locked. So these files must n
 event loop, or in a thread that other sandboxes need.
 """
 
+import contextlib
 import errno
 import os
 import re
@@ -15,7 +16,7 @@ from typing import Final
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import ID_TOO_LARGE, ROOT, User
 from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
-from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.errors import InvalidArgumentError, QueueFullError, WrongStateError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.origins import BY_SANDBOX
@@ -100,8 +101,11 @@ class OwnerNames:
     """
 
     def __init__(self, root: int) -> None:
-        self._users = _names_of(_read_entries(root, "etc/passwd", _PASSWD))
-        self._groups = _names_of(_read_entries(root, "etc/group", _GROUP))
+        self._users: dict[str, str] = {}
+        self._groups: dict[str, str] = {}
+        with contextlib.suppress(QueueFullError):  # the call may have changed a file already
+            self._users = _names_of(_read_entries(root, "etc/passwd", _PASSWD))
+            self._groups = _names_of(_read_entries(root, "etc/group", _GROUP))
 
     def find(self, uid: int, gid: int) -> tuple[str, str]:
         """Return the names for two ids. An id without a name is returned as text."""
@@ -178,7 +182,10 @@ def _read(root: int, path: str, field: str = "") -> str:
         finally:
             system.close(file)
     except OSError as error:
-        # Report I/O errors. Otherwise the user would seem not to exist, or would lose its groups.
+        # Without these errors, the user would seem not to exist, or would get the wrong groups.
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            text = f"cannot read /{path} of the sandbox: too many files are open"
+            raise QueueFullError(text, retry_after_s=1.0) from None
         if error.errno == errno.EIO:
             text = f"the node cannot read {path} of the sandbox"
             raise explain_unavailable_data(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None

@@ -1,13 +1,16 @@
 """Users of a sandbox, whose /etc/passwd and /etc/group may be hostile."""
 
+import errno
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from prism_agent.runtime.node_files import user_database
 from prism_agent.runtime.node_files.user_database import ROOT, User, find_user
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import InvalidArgumentError, QueueFullError
 
 PASSWD = """root:x:0:0:root:/root:/bin/bash
 node:x:1000:1001:a user:/home/node:/bin/sh
@@ -124,3 +127,12 @@ def test_user_with_more_groups_than_the_supervisor_sets_is_refused(etc: Path, ro
     (etc / "group").write_text("".join(f"g{number}:x:{number}:node\n" for number in range(100)))
     with pytest.raises(InvalidArgumentError, match="more than 64 groups"):
         find_user(root, "node")
+
+
+def test_a_lack_of_descriptors_does_not_give_a_user_the_group_of_root(
+    root: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_database, "open_inside", Mock(side_effect=OSError(errno.EMFILE, "")))
+    with pytest.raises(QueueFullError):
+        find_user(root, "8")
+    assert user_database.OwnerNames(root).find(8, 8) == ("8", "8")
