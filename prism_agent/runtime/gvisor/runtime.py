@@ -13,6 +13,7 @@ and kills and freezes the sandbox with its cgroup. runsc keeps its state in the 
 
 import asyncio
 import contextlib
+import copy
 import errno
 import json
 import os
@@ -51,6 +52,7 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_contract.limits import MIB, PROCESSES_DEFAULT
+from prism_contract.numerals import parse_integer
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.seccomp import Rule
@@ -103,6 +105,8 @@ _OLD_REFUSED_SYSCALLS: Final = (Rule("fgetxattr", errno.EOPNOTSUPP),)
 #: If it can, systrap talks to its stub processes through notifications of seccomp. A freeze of the
 #: cgroup interrupts these, and gVisor then kills programs or ends. Without them, it uses futexes.
 _CURRENT_REFUSED_SYSCALLS: Final = (seccomp.NO_NOTIFICATIONS,)
+#: The index of the process limit in the supervisor's command line.
+_PROCESSES_ARGUMENT: Final = 4
 _CONTAINER: Final = "sandbox"
 _MEMINFO: Final = "meminfo"
 _SHARED: Final = "shared"
@@ -398,13 +402,17 @@ class GvisorRuntime(CgroupRuntime):
     def _resize(self, record: Record, limits: sandbox_pb2.Limits) -> None:
         if limits.memory_bytes < _MEMORY_BYTES_MIN:
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
-        if self._cgroups is not None and RuntimeState(record).cgroup:
-            cgroup_limits = _cgroup_limits(limits, self._runsc)
-            self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
         directory = self._journal.directory(record.sandbox_id)
+        arguments = gvisor_bundle.arguments_in(directory / "bundle")
+        if self._cgroups is not None and RuntimeState(record).cgroup:
+            # The kernel keeps the process limit of its start, and ends if it lacks host threads.
+            live_limits = copy.copy(limits)
+            live_limits.processes_max = parse_integer(arguments[_PROCESSES_ARGUMENT]) + 1
+            cgroup_limits = _cgroup_limits(live_limits, self._runsc)
+            self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
-        if gvisor_bundle.arguments_in(directory / "bundle") != self._arguments(record, limits):
+        if arguments != self._arguments(record, limits):
             raise OSError(
                 errno.EOPNOTSUPP,
                 "gvisor applies new limits of processes and open files only after a restart of the "

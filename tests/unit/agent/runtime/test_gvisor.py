@@ -1,4 +1,4 @@
-"""The installation of gVisor, and the search for a usable runsc."""
+"""The installation of gVisor, the search for a usable runsc, and changes of limits."""
 
 import hashlib
 import os
@@ -10,11 +10,16 @@ from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.runtime.gvisor import bundle
 from prism_agent.runtime.gvisor import release as gvisor_release
 from prism_agent.runtime.gvisor.release import find_runsc
+from prism_agent.runtime.gvisor.runtime import GvisorRuntime
+from prism_agent.storage.journal import Journal
 from tests import needs
 
 _SCRIPT: Final = Path(__file__).parents[4] / "deploy" / "fetch_gvisor.sh"
@@ -132,3 +137,17 @@ def test_an_archive_without_the_right_digest_is_not_installed(
     assert ("cannot download" if fault == "no digest" else "SHA-512") in result.stderr
     assert list(old.parent.iterdir()) == [old]
     assert not find_runsc().is_current
+
+
+async def test_a_lower_process_limit_takes_no_threads_from_a_running_kernel(tmp_path: Path) -> None:
+    journal = Journal(tmp_path / "own")
+    directory = journal.directory("sb") / "bundle"
+    directory.mkdir(parents=True)
+    arguments = ("supervisor", "supervise", "shared", "1024", "49999", "node/sb")
+    bundle.write_bundle(directory, bundle.BundleSettings("sb", 1 << 20, 1, arguments))
+    cgroups = Mock()
+    runtime = GvisorRuntime(Mock(path=tmp_path, network_volumes=None), journal, cgroups)
+    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(processes_max=10))
+    with pytest.raises(OSError, match="only after a restart"):
+        await runtime.resize(Mock(sandbox_id="sb", runtime_state={"cgroup": "sb"}), spec)
+    assert cgroups.set_limits.call_args.args[1].processes_max > 50_000
