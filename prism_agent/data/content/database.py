@@ -88,7 +88,7 @@ class Database:
     def __init__(self, path: Path, *, may_create: bool) -> None:
         self._log = f"{path}-wal"
         self._read_lock = threading.Lock()
-        #: Has a number of writes that are on the disk. It may lag, so it needs no fsync.
+        #: A file with the count of durable transactions. It may lag, so it needs no fsync.
         self._flushed = Path(f"{path}-flushed")
         with _as_os_error(), contextlib.ExitStack() as undo:
             self._writer = writer = sqlite3.connect(path, check_same_thread=False)
@@ -120,7 +120,7 @@ class Database:
             raise OSError(errno.EIO, "its database has lost records")
 
     def close(self) -> None:
-        """Close the reader last. It cannot delete the log, whose space so stays allocated."""
+        """Close the reader last. It is read-only, so SQLite keeps the preallocated log."""
         self._writer.close()
         with self._read_lock:
             self._reader.close()

@@ -22,6 +22,7 @@ from prism_agent.data.disks.disk_copy import copy_file
 from prism_agent.linux import loop_device
 from prism_agent.linux.mounts import create_mount
 from prism_contract.limits import MIB
+from prism_daemon_base.files import sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -195,8 +196,9 @@ class Disks:
             # The last argument of `_MKFS` is a list of options.
             command = (*_MKFS[:-1], f"{_MKFS[-1]},offset={offset}", *_journal_options(size_bytes))
             _run(*command, "-d", contents, str(draft), str((size_bytes - offset) // BLOCK_BYTES))
-            with draft.open("r+b") as file:
+            with draft.open("r+b", buffering=0) as file:
                 file.write(self._header)
+                os.fsync(file.fileno())  # a template is still used after a power failure
             draft.rename(template)
 
 
@@ -236,6 +238,7 @@ def create_empty(path: Path, size_bytes: int) -> None:
         _run(*_MKFS, *_journal_options(size_bytes), str(draft))
         os.fsync(file.fileno())
     draft.rename(path)
+    sync_directory(path.parent)
 
 
 def _run(program: str, *arguments: str, accepted: tuple[int, ...] = (0,)) -> None:

@@ -63,7 +63,7 @@ _ZEROS: Final = bytes(_PART_BYTES)
 
 
 class _Claim(msgspec.Struct, omit_defaults=True):
-    """The turn of a node with a volume.
+    """A node's record that it uses a volume in one epoch.
 
     Attributes:
         disk: Name of the file that it uses; empty means that it has not decided yet.
@@ -124,11 +124,11 @@ class NetworkVolumes:
         self._unreleased: dict[str, str] = {}
         #: Volumes of other nodes that clients have removed, and when to remove their files.
         self._removed_s: dict[str, float] = {}
-        #: Whether these include the volumes that an earlier process has mounted.
+        #: Whether `_unreleased` includes the volumes that an earlier process has mounted.
         self._has_searched = False
-        #: Asks the file server for an answer, and when it has begun to.
-        self._question: tuple[threading.Thread, float] | None = None
-        self._question_lock = threading.Lock()
+        #: The thread that probes the file server, and its monotonic start time.
+        self._probe: tuple[threading.Thread, float] | None = None
+        self._probe_lock = threading.Lock()
 
     @staticmethod
     def of(data: DataDirectory) -> "NetworkVolumes | None":
@@ -146,18 +146,18 @@ class NetworkVolumes:
         Raises:
             OSError: There is no answer.
         """
-        with self._question_lock:
-            if self._question is None or not self._question[0].is_alive():
+        with self._probe_lock:
+            if self._probe is None or not self._probe[0].is_alive():
                 thread = threading.Thread(target=self._ask_server, daemon=True)
-                self._question = (thread, time.monotonic())
+                self._probe = (thread, time.monotonic())
                 thread.start()
-            thread, begin_s = self._question
+            thread, begin_s = self._probe
         thread.join(max(0.0, begin_s + _ANSWER_TIMEOUT_S - time.monotonic()))
         if thread.is_alive():
             raise OSError(errno.EIO, f"the file server of {self._directory} does not answer")
 
     def _ask_server(self) -> None:
-        with contextlib.suppress(OSError, ValueError):  # others report it
+        with contextlib.suppress(OSError, ValueError):  # the caller's next access fails too
             _read_id(self._directory)
 
     def mount(
@@ -195,7 +195,9 @@ class NetworkVolumes:
         """Make this node the owner of a volume, and return the name of its disk."""
         claims = _read_claims(directory)
         _check_last(claims, epoch)
-        own = claims.get(epoch) or _Claim(self._node_id, self._node_name)
+        own = claims.get(epoch)
+        if own is None or not own.node_id:  # an interrupted write leaves an empty claim
+            own = _Claim(self._node_id, self._node_name)
         if own.node_id != self._node_id:
             raise _taken(own)
         if not own.disk:
@@ -212,7 +214,7 @@ class NetworkVolumes:
             (directory / f"{_CLAIM}{each}").unlink(missing_ok=True)
         for path in directory.glob(f"{_DISK}*"):
             # Nodes with a later epoch may be writing theirs now.
-            if path.name != own.disk and _number(path.name, _DISK) < epoch:
+            if path.name != own.disk and _number(path.stem, _DISK) < epoch:
                 path.unlink(missing_ok=True)
         return own.disk
 
@@ -224,7 +226,8 @@ class NetworkVolumes:
             claims = _read_claims(directory)
             earlier = [key for key, each in claims.items() if key < epoch and each.disk]
             if not earlier:
-                (directory / new).unlink(missing_ok=True)  # of an interrupted start
+                if unclaimed := _find_unclaimed_disk(directory, epoch):
+                    return unclaimed
                 create_empty(directory / new, size_bytes)
                 return new
             previous = claims[max(earlier)]
@@ -270,7 +273,7 @@ class NetworkVolumes:
                 try:
                     if self._release(self._directory / volume_id):
                         del self._unreleased[volume_id]
-                except OSError as error:  # the others may have none
+                except OSError as error:  # still release the other volumes
                     problem = error
                 finally:
                     lock.release()
@@ -283,7 +286,7 @@ class NetworkVolumes:
         return not self._unreleased
 
     def _release(self, directory: Path) -> bool:
-        """Release a volume, unless it is mounted. Return whether this node does not have it now."""
+        """Release a volume, unless it is mounted. Return False if this node still holds it."""
         try:
             known = self._unreleased[directory.name]
             if known and loop_device.find(directory / known):
@@ -324,22 +327,30 @@ class NetworkVolumes:
             Whether that has worked. An error is only logged.
         """
         for volume_id in removed:
-            # First its last node can unmount it, and then remove it.
+            # The delay lets the volume's last node unmount it first.
             self._removed_s[volume_id] = time.monotonic() + _RELEASE_TIMEOUT_S
         try:
             self._check_server()
-            for directory in self._directory.glob("vol-*"):
-                if directory.name not in listed:
-                    with self._locks[directory.name], contextlib.suppress(FileNotFoundError):
-                        claims = _read_claims(directory)
-                        is_own = bool(claims) and claims[max(claims)].node_id == self._node_id
-                        if is_own and self._mounted_s.get(directory.name, 0.0) <= listed_s:
-                            if rescue:
-                                set_aside(self._directory, directory.name, directory)
-                            else:
-                                _remove(directory)
+            unlisted = [it for it in self._directory.glob("vol-*") if it.name not in listed]
         except OSError as error:
             logger.warning("cannot remove network volumes", extra={"error": str(error)})
+            return False
+        results = [self._remove_if_own(each, listed_s, rescue) for each in unlisted]
+        return all(results)
+
+    def _remove_if_own(self, directory: Path, listed_s: float, rescue: bool) -> bool:
+        """Apply `remove_unlisted` to one volume. Return False after an error."""
+        try:
+            with self._locks[directory.name], contextlib.suppress(FileNotFoundError):
+                claims = _read_claims(directory)
+                is_own = bool(claims) and claims[max(claims)].node_id == self._node_id
+                if is_own and self._mounted_s.get(directory.name, 0.0) <= listed_s:
+                    if rescue:
+                        set_aside(self._directory, directory.name, directory)
+                    else:
+                        _remove(directory)
+        except OSError as error:
+            logger.warning("cannot remove a network volume", extra={"error": str(error)})
             return False
         return True
 
@@ -354,8 +365,18 @@ def used_bytes_in(directory: Path) -> dict[str, int]:
     found = {}
     for path in directory.glob("vol-*"):
         with contextlib.suppress(FileNotFoundError):  # it was removed now
-            found[path.name] = disk_data_bytes(path)
+            disks = path.glob(f"{_DISK}*") if path.is_dir() else [path]
+            found[path.name] = max(map(disk_data_bytes, disks), default=0)
     return found
+
+
+def _find_unclaimed_disk(directory: Path, epoch: int) -> str | None:
+    """Return the disk of a volume whose claims name none: a claim may have been removed."""
+    disks = [name for name in os.listdir(directory) if 0 < _number(name, _DISK) <= epoch]
+    if len(disks) > 1:
+        text = f"{directory} has several disks, and no claim names one: move all but one away"
+        raise OSError(errno.EIO, text)
+    return disks[0] if disks else None
 
 
 def _remove(directory: Path) -> None:
@@ -393,7 +414,7 @@ def _read_claim(path: Path) -> _Claim:
         content = path.read_bytes()
         if not content:  # its node has created it now
             return _Claim("", "another node")
-        with contextlib.suppress(msgspec.MsgspecError):
+        with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
             claim = msgspec.json.decode(content, type=_Claim)
             # Another node may be hostile. The name must not lead out of the directory.
             if not claim.disk or _number(claim.disk, _DISK):

@@ -21,7 +21,7 @@ from typing import Final
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.disks.block_map import BLOCK_BYTES, changed_blocks, map_of
 from prism_agent.data.disks.disk import GUEST_HEADER
-from prism_agent.data.disks.saved_machine import decode_header
+from prism_agent.data.disks.saved_machine import blocks_with_data, decode_header
 from prism_agent.linux.missing_calls import add_missing_calls
 
 logger = logging.getLogger(__name__)
@@ -81,8 +81,12 @@ def add_base(disk: Path, base: Path) -> None:
     blob = Blob(str(next(each for each in base.iterdir() if each.is_dir())))
     machine = decode_header(_read_block(blob, 0)[: len(GUEST_HEADER)], blob.index.device_bytes)
     size_bytes = machine.disk_bytes if machine else blob.index.device_bytes
+    file_bytes = disk.stat().st_size  # the disk can be larger than that of its snapshot
     with disk.open("r+b") as file, map_of(base / disk.name).open("rb") as blocks:
-        changed = dict(changed_blocks(blocks.fileno(), size_bytes))
+        changed = dict(changed_blocks(blocks.fileno(), file_bytes))
+        for position in blocks_with_data(file.fileno(), 0, file_bytes):
+            if changed.get(position) is False:  # only the map says that the guest has zeroed it
+                os.pwrite(file.fileno(), bytes(min(BLOCK_BYTES, file_bytes - position)), position)
         for position, *_ in blob.index.on_device(0, size_bytes):
             if position not in changed:
                 os.pwrite(file.fileno(), _read_block(blob, position), position)

@@ -25,7 +25,7 @@ from prism_agent.linux import loop_device
 from prism_agent.linux.cgroups import read_number
 from prism_agent.linux.mounts import create_mount
 from prism_agent.storage.journal import is_safe_id
-from prism_contract.threads import run_in_thread
+from prism_contract.threads import start_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -224,7 +224,8 @@ async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -
     problem = None
     while True:
         try:
-            is_done = await run_in_thread(volumes.release_unused)
+            # The file server can hang. An abandoned release is safe: it holds the volume's lock.
+            is_done = await start_in_thread(volumes.release_unused)
         except OSError as error:
             if str(error) != problem:
                 problem = str(error)

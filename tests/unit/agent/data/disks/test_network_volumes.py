@@ -1,5 +1,6 @@
 """Volumes in a directory that several nodes have. Only one of them may use a volume."""
 
+import asyncio
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from prism.agent.v1.agent_pb2 import VolumeList
 from prism_agent.cluster.rescue import Rescue, save_state
 from prism_agent.data.disks import network_volumes
 from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
+from prism_agent.data.disks.volumes import keep_releasing
 from prism_agent.storage.directory import DataDirectory, NetworkDirectory
 from tests.rigs.waiting import until
 
@@ -39,6 +41,18 @@ class Node:
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network_volumes, "_RELEASE_TIMEOUT_S", 0.0)
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a disk without a file system, which node `one` has written and released in epoch 1."""
+    monkeypatch.setattr(network_volumes, "create_empty", lambda path, _: path.write_bytes(b""))
+    monkeypatch.setattr(network_volumes, "_RELEASE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    node = Node(tmp_path, "one")
+    write(path := node.open(1), b"old")
+    node.volumes.release_unused()
+    return path
 
 
 def write(disk: Path, text: bytes) -> None:
@@ -194,3 +208,75 @@ async def test_a_volume_that_the_leader_may_have_forgotten_is_set_aside(tmp_path
     data.close()
     assert not disk.exists()
     assert [read(each) for each in disk.parents[1].rglob(disk.name)] == [b"old"]
+
+
+@pytest.mark.parametrize(("name", "epoch"), [("one", 1), ("two", 2)])
+def test_data_survives_the_removal_of_a_damaged_claim(
+    tmp_path: Path, disk: Path, name: str, epoch: int
+) -> None:
+    disk.with_name("claim-1").unlink()
+    assert read(Node(tmp_path, name).open(epoch)) == b"old"
+
+
+def test_a_node_does_not_choose_between_disks_without_claims(tmp_path: Path, disk: Path) -> None:
+    disk.with_name("claim-1").rename(disk.with_name("disk-2"))
+    with pytest.raises(OSError, match="several disks"):
+        Node(tmp_path, "two").open(3)
+    assert read(disk) == b"old"
+
+
+def test_a_node_that_stalls_while_it_reads_claims_destroys_no_disk(
+    tmp_path: Path, disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listdir = os.listdir
+
+    def overtake(path: Path) -> list[str]:
+        monkeypatch.setattr(os, "listdir", listdir)
+        names = listdir(path)
+        assert Node(tmp_path, "two").open(2) == disk
+        return names
+
+    monkeypatch.setattr(os, "listdir", overtake)
+    with pytest.raises(OSError, match="is used by two now"):
+        Node(tmp_path, "one").open(1)
+    assert read(disk) == b"old"
+
+
+def test_a_node_completes_its_own_empty_claim(tmp_path: Path, disk: Path) -> None:
+    disk.with_name("claim-2").touch()  # the file server was full
+    assert Node(tmp_path, "two").open(2) == disk
+
+
+def test_a_node_keeps_the_draft_of_a_later_epoch(tmp_path: Path, disk: Path) -> None:
+    (draft := disk.with_name("disk-2.new")).touch()
+    Node(tmp_path, "one").open(1)
+    assert draft.exists()
+
+
+def test_the_size_of_a_volume_includes_its_disk(tmp_path: Path, disk: Path) -> None:
+    write(disk, os.urandom(100_000))
+    assert Node(tmp_path, "two").volumes.used_bytes()["vol-1"] >= 100_000
+
+
+@pytest.mark.parametrize("content", [b"{", b'{"node_id": "\xff"}'])
+@pytest.mark.usefixtures("disk")
+def test_a_damaged_claim_does_not_keep_other_volumes(tmp_path: Path, content: bytes) -> None:
+    node = Node(tmp_path, "one")
+    node.open(1, "vol-2")
+    damaged, other = tmp_path.glob("vol-*")
+    (damaged / "claim-1").write_bytes(content)
+    assert not node.volumes.remove_unlisted((), (), float("inf"))
+    assert not other.exists()
+
+
+async def test_a_shutdown_does_not_wait_for_a_release_that_hangs() -> None:
+    answer = threading.Event()
+    release = Mock(side_effect=answer.wait)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(keep_releasing(Mock(release_unused=release)))
+        try:
+            await until(lambda: release.called)
+            task.cancel()
+            await until(task.done)
+        finally:
+            answer.set()

@@ -146,6 +146,9 @@ async def test_snapshots_and_a_rescue_have_what_qemu_has_written_to_a_copy(node:
         expected[start : start + size] = bytes([pattern]) * size
         kind = f"-P {pattern}" if pattern else "-z -u"
         commands += f'qemu-io disk0 "write {kind} {start - len(GUEST_HEADER)} {size}"\n'
+    for kind in ("-P 7", "-z"):  # QEMU marks these blocks as zeros, and leaves their old data
+        commands += f'qemu-io disk0 "write {kind} {7 * MIB - len(GUEST_HEADER)} {MIB}"\n'
+    expected[7 * MIB :] = bytes(MIB)
     run_qemu(node.disk, disk, commands)
     assert node.read(await node.save(disk, base)) == expected
 
