@@ -132,6 +132,9 @@ def _read_entry(entry: Mapping[str, str]) -> Login | None:
     if token := entry.get("identitytoken"):
         return Login(IDENTITY_TOKEN, str(token))
     username, _, password = b64decode(entry.get("auth", "")).decode().partition(":")
+    if not username:
+        username = str(entry.get("username") or "")
+        password = str(entry.get("password") or "")
     return Login(username, password) if username else None
 
 

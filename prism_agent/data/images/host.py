@@ -18,6 +18,8 @@ from prism_agent.data.images.image import Image, ImageConfig
 from prism_agent.data.images.packaged_files import find_packaged_files
 from prism_agent.linux.mounts import is_overlay
 from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_agent.storage.directory import sync_path
+from prism_agent.storage.journal import boot_id
 from prism_contract.names import HOST_IMAGE
 from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
@@ -112,12 +114,12 @@ def load_host_image(cache: Path) -> Image:
         directories[str(_DPKG_DIRECTORY)] = _DPKG_DIRECTORY
     if is_overlay(Path("/usr")):
         directories = _copy_directories(directories, cache)
-    sources = {
-        str(path.relative_to(_ETC)): path for name in _COPIED_ETC_FILES for path in _ETC.glob(name)
-    }
+    listed = (path for name in _COPIED_ETC_FILES for path in _ETC.glob(name))
+    sources = {str(path.relative_to(_ETC)): path for path in listed if _is_public(path)}
     sources |= {name: _ETC / name for name in find_packaged_files(_ETC, _DPKG_DIRECTORY, _UCF)}
     generated = _generated_files()
-    layout = (directories, links, owner_in_sandboxes(0))
+    # The files are not synced, so they are valid only until the next reboot.
+    layout = (directories, links, owner_in_sandboxes(0), boot_id())
     digest = _digest(sources, generated, layout)
     root = _build_once(
         cache / f"{_ROOT_PREFIX}{digest}",
@@ -144,6 +146,7 @@ def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str,
             done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
             if done.returncode != 0:
                 raise OSError(f"cannot copy {path} for sandboxes: {done.stderr.strip()[-300:]}")
+        sync_path(draft)  # the copy is still used after a power failure
 
     copy = _build_once(cache / f"{_COPY_PREFIX}{stamp}", fill)
     return {name: copy / name.lstrip("/") for name in directories}
@@ -213,7 +216,8 @@ def _system_entries(file: Path, names: set[str]) -> list[str]:
         if len(fields) < 4 or not is_integer(fields[2]) or fields[0] == "sandbox":
             continue
         if parse_integer(fields[2]) < _SYSTEM_IDS_MAX or fields[0] in names.union(_SYSTEM_NAMES):
-            entries.append(line if len(fields) > 4 else ":".join((*fields[:3], "")))
+            fields[1] = "x"  # a node without shadow files has password hashes here
+            entries.append(":".join(fields if len(fields) > 4 else (*fields[:3], "")))
     return entries
 
 
@@ -265,12 +269,18 @@ def _fill(
 def _digest(sources: Mapping[str, Path], generated: Mapping[str, str], layout: object) -> str:
     text = repr((sorted(generated.items()), layout, _DIRECTORIES))
     digest = hashlib.sha256(text.encode())
-    for name, path in sorted(sources.items()):
+    paths = {*map(str, sources.values())}
+    for source in sources.values():
+        for parent, directories, files in os.walk(source):
+            paths.update(f"{parent}/{name}" for name in (*directories, *files))
+    for path in sorted(paths):
         try:
-            status = path.stat()
+            status = os.lstat(path)
         except OSError:
             continue
-        digest.update(os.fsencode(f"{name} {status.st_size} {status.st_mtime_ns}\n"))
+        digest.update(
+            os.fsencode(f"{path} {status.st_mode} {status.st_size} {status.st_mtime_ns}\n")
+        )
     return digest.hexdigest()[:16]
 
 
@@ -286,6 +296,13 @@ def _copy(source: Path, target: Path) -> None:
     elif source.is_file() and not _unreadable(str(source.parent), [source.name]):
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, target)
+
+
+def _is_public(path: Path) -> bool:
+    """Return whether everybody can read a path in /etc, and each directory on the way to it."""
+    if path == _ETC:
+        return True
+    return not _unreadable(str(path.parent), [path.name]) and _is_public(path.parent)
 
 
 def _unreadable(directory: str, names: list[str]) -> list[str]:

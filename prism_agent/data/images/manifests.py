@@ -54,12 +54,12 @@ class Manifest(msgspec.Struct):
 
 
 class _Settings(msgspec.Struct, rename="pascal"):
-    user: str = ""
+    user: str | None = None
     env: _Texts | None = None
-    working_dir: str = ""
+    working_dir: str | None = None
     entrypoint: _Texts | None = None
     cmd: _Texts | None = None
-    stop_signal: str = ""
+    stop_signal: str | None = None
     volumes: Annotated[dict[str, msgspec.Raw], msgspec.Meta(max_length=_ITEMS_MAX)] | None = None
 
 
@@ -113,14 +113,15 @@ def choose_manifest(index: Manifest) -> Descriptor | None:
     """Return the manifest for this machine; None if there is none.
 
     If several match, the variant for the oldest processors is chosen: amd64 before amd64/v3.
+    A manifest without a platform comes last.
     """
     matching = [
-        (found.variant or "", number, each)
+        (found.os is None, found.variant or "", number, each)
         for number, each in enumerate(index.manifests or ())
         if (found := each.platform or _Platform()) == _Platform()
         or (found.os, found.architecture) == ("linux", ARCHITECTURE)
     ]
-    return min(matching)[2] if matching else None
+    return min(matching)[-1] if matching else None
 
 
 def parse_config(name: str, data: bytes) -> Configuration:
@@ -159,17 +160,17 @@ def parse_config(name: str, data: bytes) -> Configuration:
 
 def _read_settings(found: _Settings) -> ImageConfig:
     texts = [found.user, found.working_dir, found.stop_signal, *(found.env or ())]
-    if any("\0" in text for text in (*texts, *(found.entrypoint or ()), *(found.cmd or ()))):
+    if any(it and "\0" in it for it in (*texts, *(found.entrypoint or ()), *(found.cmd or ()))):
         raise ValueError("it has a text with a zero byte")
     pairs = (text.partition("=") for text in found.env or ())
     directory = found.working_dir
     return ImageConfig(
-        user=found.user,
+        user=found.user or "",
         environment={key: value for key, _, value in pairs if key},
         working_directory=os.path.normpath(f"/{directory.lstrip('/')}") if directory else "",
         entrypoint=tuple(found.entrypoint or ()),
         command=tuple(found.cmd or ()),
-        stop_signal=found.stop_signal,
+        stop_signal=found.stop_signal or "",
         volumes=tuple(path for path in found.volumes or {} if path.startswith("/")),
     )
 

@@ -14,6 +14,7 @@ def etc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the /etc of a small machine. Its /usr and its packages are beside it."""
     for name in ("etc", "usr", "dpkg"):
         (tmp_path / name).mkdir()
+    monkeypatch.setattr(host, "sync_path", lambda _: None)
     monkeypatch.setattr(host, "_ETC", tmp_path / "etc")
     monkeypatch.setattr(host, "_DPKG_DIRECTORY", tmp_path / "dpkg")
     monkeypatch.setattr(host, "SYSTEM_DIRECTORIES", (str(tmp_path / "usr"),))
@@ -82,3 +83,29 @@ def test_directories_of_a_container_are_copied_once_for_each_version(
     assert not copy.exists()
     assert [*cache.glob("host-*")] == [*image.layers]
     assert (image.directories[str(usr)] / "program").read_text() == "later"
+
+
+@pytest.mark.parametrize("name", ["security/key", "apt/keyrings/key", "apt/sources.list"])
+def test_files_in_private_directories_are_not_copied(etc: Path, name: str) -> None:
+    write(etc / name)
+    (etc / name.partition("/")[0]).chmod(0o700)
+    assert not (build(etc) / "etc" / name).exists()
+
+
+def test_password_hashes_are_not_copied(etc: Path) -> None:
+    write(etc / "passwd", "root:$6$hash:0:0::/root:/bin/sh\n")
+    assert (build(etc) / "etc/passwd").read_text().startswith("root:x:0:0::/root:/bin/sh\n")
+
+
+def test_a_change_inside_a_copied_directory_reaches_the_image(etc: Path) -> None:
+    for text in ("first", "second"):
+        write(etc / "ssl/certs/bundle", text)
+        assert (build(etc) / "etc/ssl/certs/bundle").read_text() == text
+
+
+def test_files_that_a_power_failure_has_emptied_are_built_again(
+    etc: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(build(etc) / "etc/passwd")
+    monkeypatch.setattr(host, "boot_id", lambda: "next")
+    assert (build(etc) / "etc/passwd").read_text()

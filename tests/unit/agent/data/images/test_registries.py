@@ -154,3 +154,9 @@ async def test_registry_that_gives_tokens_and_redirects_to_its_storage(
             async with open_images(tmp_path / "images", settings) as store:
                 with contextlib.nullcontext() if file else refused("IMAGE_DENIED"):
                     await store.pull(f"{front.address}/team/tokens:1")
+
+
+def test_a_login_can_have_a_username_and_a_password_instead_of_auth(tmp_path: Path) -> None:
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps({"auths": {"ghcr.io": {"username": "ann", "password": "secret"}}}))
+    assert Credentials(file).find("ghcr.io/app") == ("ann", "secret")
