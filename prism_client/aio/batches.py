@@ -8,10 +8,12 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.images import COPY_TIMEOUT_S
+from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
 from prism_client.aio.options import new_request_id
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
+from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
 from prism_client.failures import (
     SANDBOX_ENDED_REASONS,
@@ -71,9 +73,11 @@ class Batch(Generic[Request]):
         self.failed: dict[int, PrismError] = {}
         self._timeout_s = timeout_s
         self._send: SendChunk[Request] = send
-        self._chunks = list(
+        self._all_chunks = list(
             split_into_chunks([request.ByteSize() for request in requests], chunk_items)
         )
+        #: The chunks that have not been sent yet.
+        self._chunks = list(self._all_chunks)
         #: The positions of the requests that may have been sent, but have no result yet.
         self._unanswered: set[int] = set()
 
@@ -92,9 +96,9 @@ class Batch(Generic[Request]):
             UnreachableError: No control node accepts a connection.
         """
         calls = range(min(_CONCURRENT_CALLS, len(self._chunks)))
-        sending = asyncio.gather(
-            *(self._send_chunks(on_result) for _ in calls), return_exceptions=True
-        )
+        loop = asyncio.get_running_loop()
+        tasks = [loop.create_task(self._send_chunks(on_result)) for _ in calls]
+        sending = asyncio.gather(*tasks, return_exceptions=True)
         try:
             for error in await asyncio.shield(sending):
                 if error is not None:
@@ -104,7 +108,18 @@ class Batch(Generic[Request]):
             await asyncio.wait((sending,), timeout=_GRACE_S)
             raise
         finally:
-            sending.cancel()
+            await cancel_and_wait(tasks)
+
+    async def repeat_unanswered(self) -> None:
+        """Send the requests with an unknown outcome once more, to complete `succeeded`."""
+        lost = {position for position, error in self.failed.items() if may_have_had_effect(error)}
+        lost |= self._unanswered
+        for chunk in self._all_chunks:
+            if positions := [each for each in chunk if each in lost]:
+                results = await self._send([self.requests[each] for each in positions])
+                for position, result in zip(positions, results, strict=True):
+                    if result.code == _OK:
+                        self.succeeded[position] = result.sandbox
 
     async def _send_chunks(self, on_result: Callable[[], None]) -> None:
         try:
@@ -350,13 +365,17 @@ async def start_all(
                 raise error
             batch.succeeded[position_by_id[sandbox.id]] = sandbox
     except BaseException:
-        # A failed cleanup must not hide the original error.
-        with suppress(PrismError):
-            await complete(
-                lambda: delete_all(connection, (each.id for each in batch.succeeded.values()))
-            )
+        await complete(lambda: _undo_creates(connection, batch))
         raise
     return [batch.succeeded[position] for position in range(count)]
+
+
+async def _undo_creates(connection: Connection, batch: Batch[pb.CreateSandboxRequest]) -> None:
+    """Delete the sandboxes of a batch. Ignore failures, which would hide the original error."""
+    with suppress(PrismError, asyncio.TimeoutError):
+        await wait_for(batch.repeat_unanswered(), CLEANUP_TIMEOUT_S)
+    with suppress(PrismError):
+        await delete_all(connection, (each.id for each in batch.succeeded.values()))
 
 
 async def delete_all(connection: Connection, ids: Iterable[str]) -> Iterable[PrismError]:

@@ -6,7 +6,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -61,6 +61,7 @@ from prism_contract.repeats import with_request_id
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
 from prism_contract.rpc.trust import Authorities, UntrustedError
+from prism_contract.threads import join
 
 Response = TypeVar("Response")
 
@@ -769,6 +770,13 @@ async def complete(
         return failure
     work.result()
     return None
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel tasks and wait for their end, even if the caller is cancelled. Drop their errors."""
+    for task in tasks:
+        task.cancel()
+    await join(asyncio.gather(*tasks, return_exceptions=True))
 
 
 class CleanupStack(AsyncExitStack):

@@ -27,12 +27,12 @@ from prism_client.aio.watching import (
     wait_until,
 )
 from prism_client.errors import UnreachableError
-from prism_client.failures import Deadline
+from prism_client.failures import Deadline, may_have_had_effect
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.names import validate_name
 
 #: Limit for deleting a sandbox whose creation failed or was cancelled.
-_CLEANUP_TIMEOUT_S: Final = 10.0
+CLEANUP_TIMEOUT_S: Final = 10.0
 
 
 async def create_sandbox(
@@ -53,10 +53,13 @@ async def start_sandbox(
     request: pb.CreateSandboxRequest,
     timeout_s: float = START_TIMEOUT_S,
     on_create: Callable[[str], None] = lambda _: None,
+    *,
+    may_be_repeated: bool = False,
 ) -> tuple[Connection, pb.Sandbox]:
     """Create a sandbox as `create_sandbox` does, from a finished request.
 
-    `on_create` gets the id of the sandbox before the wait for its start.
+    `on_create` gets the id of the sandbox before the wait for its start. With `may_be_repeated`,
+    a sandbox whose answer is lost stays, so that a call with the same request id can return it.
     """
     sandbox = pb.Sandbox()
     deadline = Deadline(timeout_s)
@@ -79,26 +82,26 @@ async def start_sandbox(
             is_enough=starts_now,
         )
     except PrismError as error:
-        if sandbox.id:
-            await delete_quietly(connection, sandbox.id)
+        if sandbox.id or (may_have_had_effect(error) and not may_be_repeated):
+            await complete(lambda: _undo_create(connection, sandbox.id, request))
         error.message = name_option(error.message)
         raise
     except BaseException:  # cancelled
-        await complete(lambda: _delete_cancelled(connection, sandbox.id, request))
+        await complete(lambda: _undo_create(connection, sandbox.id, request))
         raise
 
 
-async def _delete_cancelled(
+async def _undo_create(
     connection: Connection, sandbox_id: str, request: pb.CreateSandboxRequest
 ) -> None:
-    """Delete a sandbox whose creation was cancelled, perhaps before its id was known."""
+    """Delete a sandbox whose creation failed or was cancelled, perhaps before its id was known."""
     if not sandbox_id:
         # The request id makes the server return the sandbox that it has created, if any.
         request.wait_for_quota = False
         request.wait_until = pb.WAIT_UNTIL_COMMITTED
         try:
             created = await connection.call(
-                lambda stubs: stubs.sandboxes.CreateSandbox, request, _CLEANUP_TIMEOUT_S
+                lambda stubs: stubs.sandboxes.CreateSandbox, request, CLEANUP_TIMEOUT_S
             )
         except PrismError:
             return
@@ -138,7 +141,7 @@ async def delete_sandbox(
 async def delete_quietly(connection: Connection, sandbox_id: str) -> None:
     """Delete a sandbox after another error. Ignore failures, which would hide that error."""
     with suppress(PrismError):
-        await complete(lambda: delete_sandbox(connection, sandbox_id, _CLEANUP_TIMEOUT_S))
+        await complete(lambda: delete_sandbox(connection, sandbox_id, CLEANUP_TIMEOUT_S))
 
 
 async def get_with_usage(connection: Connection, sandbox_id: str) -> pb.Sandbox:

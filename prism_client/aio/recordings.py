@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
-from functools import partial
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO
 
@@ -78,7 +77,8 @@ class AsyncRecordings:
         Raises:
             AlreadyExistsError: There is a recording with this name.
         """
-        with await run_in_thread(partial(open, path, "rb")) as file:
+        with ExitStack() as stack:  # closes the file even if a cancellation drops the result
+            file = await run_in_thread(lambda: stack.enter_context(open(path, "rb")))
             return RecordingInfo.from_proto(await import_recording(self._connection, file, name))
 
 

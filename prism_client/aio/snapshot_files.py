@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -259,8 +259,10 @@ class AsyncDiff:
             size = file.truncate(file.seek(0))
 
         try:
-            file = await run_in_thread(partial(open, resolve_local(destination), "wb"))
-            with file, send_known_recoveries(self._known_recoveries()):
+            target = resolve_local(destination)
+            with ExitStack() as stack, send_known_recoveries(self._known_recoveries()):
+                # The stack closes the file even if a cancellation drops the result.
+                file = await run_in_thread(lambda: stack.enter_context(open(target, "wb")))
                 reset = rewind if file.seekable() else None
                 async with aclosing(read_changes(self._connection, request, reset)) as responses:
                     async for response in responses:

@@ -130,7 +130,7 @@ async def build_image(
         build.say(f"Storing {image}\n")
         stored = await build.commit(last, image)
         build.say(f"Built {image} in {time.monotonic() - begin_s:.1f} s\n")
-        return stored
+    return stored
 
 
 def _read(dockerfile: Path) -> str:

@@ -21,7 +21,7 @@ from prism_client.aio.composing.health import (
     wait_until_healthy,
     wait_until_quiet,
 )
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
     SandboxOptions,
@@ -31,7 +31,6 @@ from prism_client.aio.options import (
 )
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
-from prism_client.compat import TaskGroup
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import (
@@ -95,23 +94,16 @@ async def start_project(
 
 async def run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run coroutines at the same time. If one fails, cancel the others and wait for them."""
-    errors: list[PrismError] = []
-
-    async def run(each: Coroutine[Any, Any, None]) -> None:
-        try:
-            await each
-        except PrismError as error:
-            errors.append(error)
-            raise
-
+    # After a failure, a TaskGroup would drop a cancellation that arrives while it waits.
+    tasks = [asyncio.get_running_loop().create_task(each) for each in work]
     try:
-        async with TaskGroup() as group:
-            for each in work:
-                group.create_task(run(each))
-    except BaseException:
-        if errors:
-            raise errors[0] from None
-        raise
+        if tasks:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+        for task in tasks:
+            if task.done():
+                task.result()
+    finally:
+        await cancel_and_wait(tasks)
 
 
 def _reserved_memory(limits: pb.Limits) -> int:

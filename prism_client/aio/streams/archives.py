@@ -174,7 +174,7 @@ async def send(
         Exception: Any error from reading the archive.
     """
     timeout_s = connection.sandbox_timeout_s
-    call: RequestStream | None = None
+    opened: RequestStream | None = None
 
     async def in_time(operation: Coroutine[Any, Any, Result]) -> Result:
         task = asyncio.get_running_loop().create_task(operation)
@@ -186,9 +186,13 @@ async def send(
         finally:
             task.cancel()
 
+    async def open_call() -> RequestStream:
+        nonlocal opened  # a cancelled `wait_for` drops the result
+        opened = await RequestStream.open(connection, lambda it: it.sandboxes.WriteArchive, first)
+        return opened
+
     try:
-        opening = RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteArchive, first)
-        call = await wait_for(opening, timeout_s)
+        call = await wait_for(open_call(), timeout_s)
         is_open = True
         in_thread = start_in_thread if is_pipe else run_in_thread
         while is_open and (part := await in_thread(lambda: next(parts, None))) is not None:
@@ -202,8 +206,8 @@ async def send(
             f"no data was transferred for {timeout_s:g} s", reason="STALLED"
         ) from None
     finally:
-        if call is not None:
-            call.cancel()
+        if opened is not None:
+            opened.cancel()
 
 
 def to_problems(protos: Iterable[pb.CopyProblem]) -> list[Problem]:

@@ -105,7 +105,8 @@ async def create(
     _write_labels(request.spec, record, program)
     prepared = prepared_name(program, request.spec)
     resumed = prepared and await _start_from_prepared_snapshot(connection, request, prepared)
-    sandbox = resumed or (await start_sandbox(connection, request))[1]
+    # The client may send its idempotency key again. If not, the timeout ends the sandbox.
+    sandbox = resumed or (await start_sandbox(connection, request, may_be_repeated=True))[1]
     connection = connection.to(sandbox)
     try:
         if not resumed:
@@ -168,7 +169,7 @@ async def _start_from_prepared_snapshot(
     resuming.spec.image = SNAPSHOT + name
     resuming.spec.runtime = snapshot.spec.runtime
     try:
-        return (await start_sandbox(connection, resuming))[1]
+        return (await start_sandbox(connection, resuming, may_be_repeated=True))[1]
     except PrismError as error:
         if error.reason not in _FALLBACK_REASONS:
             raise

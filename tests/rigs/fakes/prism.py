@@ -84,6 +84,9 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         self._by_request: dict[str, Any] = {}
         self._exec_numbers = itertools.count(1)
         self._current = threading.local()
+        self.listen()
+
+    def listen(self) -> None:
         self._server = grpc.server(ThreadPoolExecutor(32), [self])
         self.port = self._server.add_insecure_port("127.0.0.1:0")
         self.address = f"127.0.0.1:{self.port}"

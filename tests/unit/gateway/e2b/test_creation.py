@@ -27,7 +27,7 @@ class AskedError(Exception):
 async def test_a_sandbox_reaches_only_what_its_client_allows(
     fields: dict[str, Any], allowed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def start_sandbox(_: object, request: pb.CreateSandboxRequest) -> None:
+    async def start_sandbox(_: object, request: pb.CreateSandboxRequest, **__: bool) -> None:
         raise AskedError(request.spec.network)
 
     monkeypatch.setattr(creation, "start_sandbox", start_sandbox)
