@@ -248,7 +248,7 @@ _TOKEN: Final = CommandGroup(
             "create": Entry("Create a token, and print it", "access.tokens"),
             "ls": Entry("List the tokens", "access.tokens"),
             "rotate": Entry("Replace a token by a new one", "access.tokens"),
-            "revoke": Entry("Revoke tokens", "access.tokens"),
+            "revoke": Entry("Revoke a token", "access.tokens"),
         }
     },
 )

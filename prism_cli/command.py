@@ -25,7 +25,12 @@ EXIT_PRISM_FAILED: Final = 125
 #: The help omits maximums of this size or larger, because they only prevent protocol overflow.
 _HIDDEN_MAXIMUM_THRESHOLD: Final = 2**31 - 1
 #: Commands whose arguments can be sandboxes of other regions, such as west/web.
-_SANDBOX_MODULES: Final = ("prism_cli.sandbox.", "prism_cli.snapshot.saving", "prism_cli.history.")
+_SANDBOX_MODULES: Final = (
+    "prism_cli.sandbox.",
+    "prism_cli.snapshot.saving",
+    "prism_cli.history.",
+    "prism_cli.image.sharing",
+)
 _REMOTE_PATH: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+:.*)", re.DOTALL)
 _NAME: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+)")
 #: For each parameter, the pattern that finds NAME or REGION/NAME in its value.

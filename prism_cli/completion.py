@@ -1,5 +1,6 @@
 """Completes the names of sandboxes and other objects, when a user presses Tab."""
 
+import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -22,6 +23,11 @@ from prism_contract.limits import PAGE_SIZE_MAX
 
 #: The timeout is short, because the user is waiting after pressing Tab.
 _TIMEOUT_S: Final = 1.0
+#: Only such names are offered, because untrusted code chooses the names of its files. Bash inserts
+#: a completion without quotes, and the script for Zsh evaluates it.
+_SHELL_SAFE: Final = re.compile(r"[\w@%+=:,./#-]+")
+#: One Tab descends at most this many directories, since each costs a call.
+_DEPTH_MAX: Final = 8
 
 
 def _completer(
@@ -43,7 +49,11 @@ def _completer(
                 answer = client.call(method, request)
         except PrismError:
             return []
-        return [name for name in names(answer) if name.startswith(incomplete)]
+        return [
+            name
+            for name in names(answer)
+            if name.startswith(incomplete) and _SHELL_SAFE.fullmatch(name)
+        ]
 
     return complete
 
@@ -109,6 +119,18 @@ def complete_exec(context: click.Context, incomplete: str) -> list[str]:
 
 def complete_location(context: click.Context, incomplete: str) -> list[str]:
     """Return completions for NAME:PATH. If there are none, the shell offers local files."""
+    matches: list[str] = []
+    for _ in range(_DEPTH_MAX):
+        deeper = _list_locations(context, incomplete)
+        # The shell would add a space after a single match, although the path can continue.
+        if len(deeper) != 1 or not deeper[0].endswith("/" if ":" in incomplete else ":"):
+            return deeper or matches
+        matches = deeper
+        incomplete = deeper[0]
+    return matches
+
+
+def _list_locations(context: click.Context, incomplete: str) -> list[str]:
     name, colon, path = incomplete.partition(":")
     directory = path[: path.rfind("/") + 1]
 
@@ -120,10 +142,5 @@ def complete_location(context: click.Context, incomplete: str) -> list[str]:
     if colon:
         request = pb.ListFilesRequest(sandbox=name, path=directory or ".")
         complete = _completer(lambda stubs: stubs.sandboxes.ListFiles, request, locations)
-        matches = complete(context, incomplete)
-    else:
-        matches = [f"{each}:" for each in complete_sandbox(context, name)]
-    # The shell would add a space after a single match, although the path can continue.
-    if len(matches) == 1 and matches[0].endswith("/" if colon else ":"):
-        return complete_location(context, matches[0]) or matches
-    return matches
+        return complete(context, incomplete)
+    return [f"{each}:" for each in complete_sandbox(context, name)]

@@ -2,6 +2,7 @@
 
 import sys
 import webbrowser
+from contextlib import suppress
 from html import escape
 from pathlib import Path
 from typing import Final
@@ -71,10 +72,6 @@ def check_gateway(gateway: str) -> None:
 
     from prism_cli.terminal.errors import CliError
 
-    if not gateway.startswith(("http://", "https://")):
-        raise InvalidArgumentError(
-            f"PRISM_GATEWAY: {gateway} is not a URL, such as http://localhost:8080"
-        )
     page = _page_of(gateway)
     advice = "start one with `prism-gateway`, or set PRISM_GATEWAY to the URL of yours"
     # Browsers use no proxy for this machine either.
@@ -99,8 +96,13 @@ def check_gateway(gateway: str) -> None:
 
 
 def _page_of(gateway: str) -> str:
-    parts = urlsplit(gateway)
-    return f"{parts.scheme}://{parts.netloc}/"
+    if gateway.startswith(("http://", "https://")):
+        with suppress(ValueError):
+            parts = urlsplit(gateway)
+            return f"{parts.scheme}://{parts.netloc}/"
+    raise InvalidArgumentError(
+        f"PRISM_GATEWAY: {gateway} is not a URL, such as http://localhost:8080"
+    )
 
 
 def _write_redirect(link: str) -> Path:

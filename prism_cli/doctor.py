@@ -53,7 +53,7 @@ def doctor(settings: Settings) -> None:
     """Check whether this machine can run sandboxes, and whether the cluster answers.
 
     Checks isolation, resource limits, required programs and ports. The exit status is 1 if
-    something is missing that prism-agent needs.
+    something is missing that prism-agent needs, or if the configured cluster cannot be used.
     """
     # The API check and the test sandboxes can each take seconds, so they run concurrently.
     with spinner("checking this machine"), ThreadPoolExecutor(1) as thread:
@@ -335,9 +335,11 @@ def find_agent() -> str | None:
 
 def api_check(settings: Settings) -> Check:
     """Check whether the API answers and the cluster is healthy."""
-    source = settings.client_config().address_source
+    source = None
     try:
-        with Client(_with_short_timeout(settings).client_config()) as client:
+        config = _with_short_timeout(settings).client_config()
+        source = config.address_source
+        with Client(config) as client:
             request = cluster_pb2.GetClusterRequest()
             cluster = client.call(lambda stubs: stubs.cluster.GetCluster, request)
             address = client.connection.address
@@ -352,7 +354,7 @@ def api_check(settings: Settings) -> Check:
 
 def _with_short_timeout(settings: Settings) -> Settings:
     """Return the settings for calls to an API that may not answer."""
-    return Settings(api=settings.api, request_timeout=settings.request_timeout or _API_TIMEOUT_S)
+    return replace(settings, request_timeout=settings.request_timeout or _API_TIMEOUT_S)
 
 
 def _run(

@@ -41,14 +41,19 @@ def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
 
     Until then it has a unique name, so that two writers do not mix. The umask applies to `mode`.
     """
-    # Without this check, root could replace /dev/null.
+    # Without these checks, root could replace /dev/stdout or /dev/null.
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "is not a regular file")
-    temporary_path = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    if path.is_symlink():
+        raise OSError(errno.EINVAL, "is a symbolic link; use the path of its target")
+    temporary_path = path.with_name(f".prismctl.{secrets.token_hex(8)}")
     descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with open(descriptor, "wb") as file:
             yield file
+            # Otherwise a power loss could leave an empty file in place of the last backup.
+            file.flush()
+            os.fsync(descriptor)
         temporary_path.replace(path)
     finally:
         temporary_path.unlink(missing_ok=True)

@@ -109,7 +109,7 @@ class CommandGroup(click.Group):
         except click.UsageError as error:
             from prism_cli.command import EXIT_PRISM_FAILED, STATUS_COMMANDS
 
-            if error.ctx is not None and error.ctx.command.name in STATUS_COMMANDS:
+            if ctx.invoked_subcommand in STATUS_COMMANDS:
                 error.exit_code = EXIT_PRISM_FAILED
             raise
 

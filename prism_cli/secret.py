@@ -89,19 +89,23 @@ def _read(file: Path | None) -> str:
     """Return the value from a file, standard input or a prompt."""
     if file is None and sys.stdin.isatty():
         return str(typer.prompt("Value", hide_input=True, err=True))
+    source = "'--file'" if file else "standard input"
     try:
         if file is None:
             data = sys.stdin.buffer.read(_READ_BYTES_MAX)
-            return data.decode().removesuffix("\n").removesuffix("\r")
-        links.resolve(file)
-        with file.open("rb") as opened:
-            return opened.read(_READ_BYTES_MAX).decode()
+        else:
+            links.resolve(file)
+            with file.open("rb") as opened:
+                data = opened.read(_READ_BYTES_MAX)
+        if len(data) == _READ_BYTES_MAX:
+            raise typer.BadParameter("the value is too long", param_hint=source)
+        return data.decode() if file else data.decode().removesuffix("\n").removesuffix("\r")
     except OSError as error:
         raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'--file'") from None
     except UnicodeDecodeError:
         raise typer.BadParameter(
             "the value is not text in UTF-8: encode it, for example with base64",
-            param_hint="'--file'" if file else "standard input",
+            param_hint=source,
         ) from None
 
 

@@ -45,6 +45,9 @@ def find_signal(text: str) -> int | None:
     name = text.upper().removeprefix("SIG")
     if name in _NAMES:
         return _NAMES.index(name) + 1
+    if match := re.fullmatch(r"RTMAX(?:-([0-9]{1,2}))?", name):
+        number = _REALTIME_LAST - parse_integer(match[1] or "0")
+        return number if number >= _REALTIME_FIRST else None
     match = re.fullmatch(r"(RTMIN\+)?([0-9]{1,2})", "RTMIN+0" if name == "RTMIN" else name)
     number = parse_integer(match[2]) + (_REALTIME_FIRST if match[1] else 0) if match else 0
     return number if 0 < number <= _REALTIME_LAST else None

@@ -186,7 +186,7 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
     if sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
     else:
-        text = sys.stdin.read(_TOKEN_CHARACTERS_MAX)
+        text = sys.stdin.buffer.read(_TOKEN_CHARACTERS_MAX).decode(errors="replace")
     if not text.strip():
         raise InvalidArgumentError("no token: write it to standard input")
     config = settings.client_config(with_fingerprint(text.strip(), fingerprint))

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import queue
 import secrets
+import socket
 import sys
 import threading
 import time
@@ -16,6 +17,7 @@ from prism.access.v1 import login_pb2 as pb
 
 from prism_cli.terminal.errors import CliError
 from prism_client.sync.client import Client
+from prism_contract.addresses import Address
 
 #: How long a person may take to log in.
 _WAIT_S: Final = 300.0
@@ -32,6 +34,7 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(self, address: tuple[str, int], path: str, state: str) -> None:
+        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, _Handler)
         self.path = path
         self.state = state
@@ -79,13 +82,14 @@ def log_in_with_browser(
     loopback = urlsplit(provider.loopback_uri)
     host = loopback.hostname or "127.0.0.1"
     path = loopback.path or "/"
+    listen_host = host if host != "localhost" and Address(host, 0).is_loopback else "127.0.0.1"
     try:
-        server = _Server(("127.0.0.1", loopback.port or 0), path, state)
+        server = _Server((listen_host, loopback.port or 0), path, state)
     except OSError as error:
-        raise CliError(f"cannot listen on {host}:{loopback.port}: {error.strerror}") from None
+        raise CliError(f"cannot listen on {loopback.netloc}: {error.strerror}") from None
     with server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        redirect_uri = f"http://{host}:{server.server_port}{path}"
+        redirect_uri = f"http://{Address(host, server.server_port)}{path}"
         started = client.call(
             lambda stubs: stubs.logins.StartLogin,
             pb.StartLoginRequest(redirect_uri=redirect_uri, state=state, code_challenge=challenge),

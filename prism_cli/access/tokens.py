@@ -26,6 +26,12 @@ Ttl = Annotated[
     float | None,
     time_option("--ttl", "How long the token is valid, such as 30d or 8h.  [default: no limit]"),
 ]
+_NewTtl = Annotated[
+    float | None,
+    time_option(
+        "--ttl", "How long the new secret is valid.  [default: as long as the old one was]"
+    ),
+]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the new token.")]
 RoleOption = Annotated[
     Literal["viewer", "user", "admin", "operator"],
@@ -109,13 +115,15 @@ def ls(settings: Settings) -> None:
             Column("EXPIRES", lambda token: format_time(token.expire_time)),
         ),
         lambda token: str(token.name),
-        empty="there are no tokens; to create the first: prismctl token create ME --role operator",
+        empty=f"project {config.project} has no tokens"
+        if response.tokens
+        else "there are no tokens; to create the first: prismctl token create ME --role operator",
         by_name=True,
     )
 
 
 @command("rotate", examples=["prismctl token rotate ci", "prismctl token rotate ci --ttl 90d"])
-def rotate(settings: Settings, token: _Token, ttl: Ttl = None) -> None:
+def rotate(settings: Settings, token: _Token, ttl: _NewTtl = None) -> None:
     """Replace the secret of a token, and print the new one once. The old one is refused."""
     request = access_pb2.RotateTokenRequest(token=token)
     if ttl is not None:

@@ -73,7 +73,7 @@ def bench(
     count: Count = None,
     json_file: JsonFile = None,
 ) -> None:
-    """Run workloads that each measure one operation. You can leave out the word `run`.
+    """Run workloads that each measure one operation. You can leave out the word `workloads`.
 
     Workloads of the control plane need nodes that only simulate sandboxes (`prism-agent
     --runtime=fake`). All sandboxes have the label prism-bench=RUN, and are removed at the end, also

@@ -32,7 +32,7 @@ def steady(rate: int) -> Callable[[Target, Size], Round]:
 
     def work(target: Target, size: Size) -> Round:
         load = Load(target, ready=False)
-        run(load.keep_rate(rate, size.seconds))
+        run(load.keep_rate(rate, size.limit(round(rate * size.seconds)) / rate))
         return load.result()
 
     return work

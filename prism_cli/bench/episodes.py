@@ -50,7 +50,8 @@ _INSTALL_EVERY: Final = 4
 #: The very large steps in each hundred episodes, by the episode's number. Both have a check.
 _RARE_TREES: Final = {21: trees.MANY_FILES, 72: trees.DATA}
 Check = Literal["restore", "branch"]
-#: How episodes use their large steps, by turns. Five turns move through the places of a group.
+#: Episodes take these checks in turn. Five is coprime to GROUP_SIZE, so each position in a group
+#: gets each check.
 _CHECKS: Final[tuple[Check | None, ...]] = (None, "restore", "branch", None, None)
 
 
@@ -109,7 +110,7 @@ def make_script(
 
 
 def _choose_trees(seed: int, number: int) -> Iterator[tuple[trees.Tree, int]]:
-    """Yield the large steps of an episode with their seeds. Runs of one length have one mix."""
+    """Yield the large steps of an episode with their seeds. Only `number` selects the trees."""
 
     def seed_of(name: str) -> int:
         return random.Random(f"{seed}/{name}").getrandbits(31)  # noqa: S311
@@ -274,7 +275,7 @@ class Episodes:
             result = await self._run_command(sandbox, command)
             if command.is_large:
                 digest = _digest_in(result.stdout)
-            # Only the numbers show a recovery, because its start is a step.
+            # A recovery adds a step, so it shows as a gap in the step numbers.
             is_recovered = result.step and next_step and result.step > next_step
             next_step = result.step and result.step + 1
             if is_recovered:

@@ -106,6 +106,9 @@ def episodes(
     from prism_client.aio.options import SandboxOptions
     from prism_client.sync.event_loop import run
 
+    for flag, scale in (("'--time-scale'", time_scale), ("'--step-scale'", step_scale)):
+        if not math.isfinite(scale):
+            raise typer.BadParameter("must be a finite number", param_hint=flag)
     if history is None:
         history = _HISTORY_DEFAULT_S if on_node_loss == "restore" else 0
     elif not history and on_node_loss == "restore":
@@ -142,11 +145,13 @@ def episodes(
             work = load.run(scripts, concurrency, seconds or math.inf)
             run(windows.watch(work, window or _WINDOW_DEFAULT_S, show))
         finally:
-            write_results(settings, machine, [windows.outcome()], **windows.details())
-            target.remove_run()
-            target.prism.snapshots.delete(task)
-            if not windows.total.wrong:
-                run(_remove_histories(target))
+            try:
+                write_results(settings, machine, [windows.outcome()], **windows.details())
+            finally:
+                target.remove_run()
+                target.prism.snapshots.delete(task)
+                if not windows.total.wrong:
+                    run(_remove_histories(target))
     if windows.total.wrong or windows.total.errors:
         raise typer.Exit(1)
 

@@ -91,7 +91,7 @@ class Load:
 
         with self._measured():
             async with asyncio.TaskGroup() as group:
-                for number in range(max(1, int(rate * seconds))):
+                for number in range(max(1, round(rate * seconds))):
                     due = self._started + number / rate
                     await asyncio.sleep(max(0.0, due - time.perf_counter()))
                     group.create_task(create(due))

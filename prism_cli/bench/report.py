@@ -50,10 +50,10 @@ def rows(outcome: Outcome) -> list[Row]:
     if outcome.errors:
         reasons = ", ".join(f"{count} {reason}" for reason, count in outcome.errors.items())
         result.append(Row("errors", reasons, ""))
-    if outcome.skipped or outcome.error:
-        result.append(
-            Row("skipped" if outcome.skipped else "failed", outcome.skipped or outcome.error, "")
-        )
+    if outcome.skipped:
+        result.append(Row("skipped", outcome.skipped, ""))
+    if outcome.error:
+        result.append(Row("failed", outcome.error, ""))
     return result
 
 

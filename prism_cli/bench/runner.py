@@ -4,7 +4,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -35,7 +35,7 @@ class Workload:
     summary: str
     run: Callable[[Target, Size], Round]
     bars: tuple[Bar, ...] = ()
-    #: Returns why the workload cannot run on a cluster, or "" if it can run.
+    #: Returns why the workload cannot run on a cluster, or None if it can run.
     why_not: Callable[[Target], str | None] = Target.why_no_simulation
 
 
@@ -91,6 +91,9 @@ def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -
     # from the functions with which bench/ waits for its clusters.
     except (PrismError, TimeoutError, AssertionError, ExceptionGroup) as error:
         outcome.error = describe_error(error)
+        # The next workload would count the remaining sandboxes as duplicates.
+        with suppress(PrismError):
+            target.remove_run()
         return f", failed: {outcome.error}"
     result.load_average = load_average
     outcome.rounds.append(result)

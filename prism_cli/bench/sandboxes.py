@@ -1,6 +1,5 @@
 """Workloads that run code in real sandboxes through the SDK, and one that times prismctl."""
 
-import asyncio
 import os
 import shutil
 import subprocess
@@ -165,7 +164,8 @@ def _lifecycle_cpu_s(target: Target, runtime: str, count: int) -> float:
 
 def _runtime(target: Target) -> str:
     """Return the runtime of workloads that use only one: `namespaces`, if a node has it."""
-    return max(target.runtimes() - {"fake"})
+    runtimes = target.runtimes() - {"fake"}
+    return "namespaces" if "namespaces" in runtimes else min(runtimes)
 
 
 def at_once(
@@ -176,19 +176,17 @@ def at_once(
     def work(target: Target, size: Size) -> Round:
         count = size.limit(default_count)
         options = target.options(_runtime(target))
+        ids: list[str] = []
 
-        async def start(_: int) -> AsyncSandbox:
+        async def start(_: int) -> None:
             sandbox = await target.async_prism.create(**options)
             await use(sandbox)
-            return sandbox
-
-        async def start_all() -> list[AsyncSandbox]:
-            return await asyncio.gather(*map(start, range(count)))
+            ids.append(sandbox.id)
 
         started = time.perf_counter()
-        sandboxes = run(start_all())
+        run(run_concurrently(range(count), count, start))
         took_s = time.perf_counter() - started
-        errors = target.count_errors([each.id for each in sandboxes])
+        errors = target.count_errors(ids)
         return Round({"sandboxes_per_s": count / took_s, "took_s": took_s}, errors)
 
     return work
@@ -234,7 +232,8 @@ def prismctl(target: Target, size: Size) -> Round:
     with target.prism.create(**target.options(_runtime(target))) as sandbox:
         api = f"--api={','.join(target.config.addresses)}"
         helps = [_time(lambda: _run_program(*command, "--help")) for _ in starts]
-        argv = (*command, "exec", api, sandbox.name, "true")
+        scope = (f"--project={target.config.project}", f"--region={target.config.region}")
+        argv = (*command, "exec", api, *scope, sandbox.name, "true")
         execs = [_time(lambda: _run_program(*argv)) for _ in starts]
     return Round({"help_ms": median(helps) * 1e3, "exec_ms": median(execs) * 1e3})
 

@@ -274,3 +274,29 @@ def test_a_spinner_does_not_read_markup(monkeypatch: pytest.MonkeyPatch) -> None
 def test_a_name_in_a_stream_has_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     write_record(Format.NAME, {}, "a\x1b[2J")
     assert capsys.readouterr().out == "a\\x1b[2J\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "message"),
+    [
+        ("exec web --cwd", 125, b"requires an argument"),
+        ("sandbox attach web --verbose=1", 125, b"does not take a value"),
+        ("console", 2, b"is not a URL"),
+        ("login", 2, b"characters that no token has"),
+        ("secret create KEY", 2, b"is too long"),
+        ("bench episodes --step-scale inf", 2, b"must be a finite number"),
+        ("bench episodes --time-scale nan", 2, b"must be a finite number"),
+    ],
+)
+def test_malformed_input_is_a_usage_error(
+    inline: Run, line: str, status: int, message: bytes
+) -> None:
+    stdin = b"\xff" if line == "login" else "€".encode() * 30_000
+    result = inline(*line.split(), status=status, stdin=stdin, env={"PRISM_GATEWAY": "http://[::1"})
+    assert message in result.stderr
+
+
+def test_commit_takes_a_sandbox_of_another_region(inline: Run, fake: FakePrism) -> None:
+    fake.fail("CommitSandbox", errors.NotFoundError("no such sandbox"))
+    inline("sandbox", "commit", "west/web", "app:v1", status=1)
+    assert fake.requests("CommitSandbox")[0].sandbox == "web"

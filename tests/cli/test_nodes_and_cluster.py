@@ -14,8 +14,9 @@ from prism.node.v1 import node_pb2
 from prism.project.v1 import project_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.doctor import port_checks
+from prism_cli.doctor import api_check, port_checks
 from prism_cli.node import draining
+from prism_cli.settings import Settings
 from prism_contract import errors
 from tests.cli.runners import Run
 from tests.rigs.fakes.prism import FakePrism
@@ -194,3 +195,14 @@ def test_a_node_is_drained_only_after_its_data_has_moved(
     fake.answers["GetNode"] = details = node_pb2.Node(**rest)
     details.MergeFrom(node)
     assert (b",DRAINING" if rest else b",DRAINED") in inline("node", "ls").stdout
+
+
+def test_doctor_reports_an_invalid_configuration_as_a_check() -> None:
+    assert api_check(Settings(api="host:port")).status == "CRITICAL"
+
+
+@pytest.mark.usefixtures("inline")
+def test_doctor_uses_the_region_option(fake: FakePrism, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PRISM_REGION", "not valid")
+    fake.answers["GetCluster"] = cluster_pb2.Cluster()
+    assert "answers" in api_check(Settings(region="west", request_timeout=30)).message

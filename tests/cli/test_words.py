@@ -11,6 +11,8 @@ from click.testing import CliRunner
 from prism.project.v1.project_pb2 import ListProjectsResponse
 
 from prism_cli.app import app
+from prism_cli.completion import complete_location
+from prism_cli.signals import find_signal
 from prism_cli.terminal import quantities
 from tests.cli.runners import Run, StartTerminal
 from tests.rigs import forks
@@ -121,3 +123,20 @@ def test_a_table_on_a_terminal_has_colors_fits_and_is_sorted_as_people_count(
 def test_each_shell_gets_a_completion_script(inline: Run) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert b"_PRISMCTL_COMPLETE" in inline("completion", shell).stdout
+
+
+@pytest.mark.usefixtures("inline")
+def test_a_sandbox_cannot_inject_commands_into_completion_or_prolong_it(fake: FakePrism) -> None:
+    fake.put("web")
+    fake.inside("src/" + "d/" * 12).mkdir(parents=True)
+    for name in ("ä-1.py", "\\$(id)", "a;id", "a`id`", "a\nid", "a\x1b[2J", "a b", "*"):
+        fake.inside(f"src/{name}").touch()
+    context = click.Context(app)
+    context.params["global_request_timeout"] = 30
+    assert sorted(complete_location(context, "web:src/")) == ["web:src/d/", "web:src/ä-1.py"]
+    assert complete_location(context, "web:src/d") == ["web:src/" + "d/" * 8]
+
+
+def test_realtime_signals_have_the_names_of_kill() -> None:
+    numbers = {"RTMIN": 34, "RTMIN+3": 37, "SIGRTMAX": 64, "rtmax-2": 62, "RTMAX-55": None}
+    assert {name: find_signal(name) for name in numbers} == numbers

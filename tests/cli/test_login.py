@@ -1,0 +1,34 @@
+"""The client's part of a login with an identity provider."""
+
+import socket
+from socketserver import TCPServer
+from unittest.mock import Mock
+
+import pytest
+from prism.access.v1 import login_pb2 as pb
+
+from prism_cli.access.provider import log_in_with_browser
+from prism_cli.terminal.errors import CliError
+
+
+@pytest.mark.parametrize(
+    ("host", "family", "address"),
+    [
+        ("localhost", socket.AF_INET, "127.0.0.1"),
+        ("127.0.0.2", socket.AF_INET, "127.0.0.2"),
+        ("[::1]", socket.AF_INET6, "::1"),
+        ("192.0.2.1", socket.AF_INET, "127.0.0.1"),
+    ],
+)
+def test_the_callback_listens_on_the_loopback_address_of_its_uri(
+    monkeypatch: pytest.MonkeyPatch, host: str, family: int, address: str
+) -> None:
+    def listen(server: TCPServer, bound: tuple[str, int], _: object) -> None:
+        assert server.address_family == family
+        assert bound == (address, 18000)
+        raise OSError
+
+    monkeypatch.setattr(TCPServer, "__init__", listen)
+    with pytest.raises(CliError) as raised:
+        log_in_with_browser(Mock(), pb.LoginProvider(loopback_uri=f"http://{host}:18000/"), "")
+    assert f"{host}:18000" in raised.value.message
