@@ -475,6 +475,9 @@ def peer_of(family: int, address: Any) -> str:
     if family == socket.AF_UNIX:
         return "unix:"
     host, port = address[:2]
+    if "." in host:
+        # A server that listens on [::] sees its IPv4 clients as ::ffff:A.B.C.D.
+        host = host.removeprefix("::ffff:")
     return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
 

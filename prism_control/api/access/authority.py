@@ -23,6 +23,7 @@ from prism_control.api.access import rules
 from prism_control.api.access.hidden import value_remover
 from prism_control.api.access.last_uses import LastUses
 from prism_control.api.access.wrong_tokens import AuthFailureLimiter
+from prism_control.calls.context import DEFAULT_PROJECT
 from prism_control.state.joining import locked_out_message
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable
@@ -114,7 +115,9 @@ class Authority:
         self._open_file = directory / _OPEN_FILE
         #: Whether the cluster needed no tokens when this node last had contact with a leader. Its
         #: replica of the state can be outdated after a restart, or empty.
-        self._is_open = insecure and self._open_file.exists()
+        self._is_open = self._open_file.exists()
+        if not insecure:
+            self._set_open(is_open=False)
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
@@ -406,7 +409,7 @@ def _identity_of(row: TokenRow, project: str) -> Caller:
     credential = tokens.credential(row.id, row.digest)
     if row.role >= Role.OPERATOR:
         return Caller(name, Role(row.role), project, token_id=row.id, credential=credential)
-    if project not in ("", row.project):
+    if project not in ("", row.project or DEFAULT_PROJECT):
         token_project = f"project {row.project}" if row.project else "the default project"
         raise PermissionDeniedError(f"the token {name} is for {token_project}, not for {project}")
     return Caller(name, Role(row.role), row.project, token_id=row.id, credential=credential)

@@ -340,3 +340,37 @@ async def test_with_tls_only_a_control_node_passes_on_calls_without_a_token(
         await identify(b"agent.prism", origin)
     with pytest.raises(UnauthenticatedError):
         await identify(b"control.prism")
+
+
+async def test_a_call_may_name_the_default_project_only_with_a_token_of_it(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.add("root")
+    caller.metadata.set(
+        [tokens.to_metadata(bench.add("ann", Role.USER)), (caller.PROJECT, "default")]
+    )
+    assert (await bench.authority.identify(LIST, CALL)).project == ""
+    secret = tokens.create_token()
+    row = TokenRow("tk-1", "evals/bob", Role.USER, "evals", tokens.digest(secret))
+    bench.table.put(PutToken(row), 0)
+    caller.metadata.set([tokens.to_metadata(secret), (caller.PROJECT, "default")])
+    with pytest.raises(PermissionDeniedError, match="not for default"):
+        await bench.authority.identify(LIST, CALL)
+
+
+async def test_a_node_that_has_run_without_insecure_does_not_start_as_an_open_one(
+    tmp_path: Path,
+) -> None:
+    table = TokenTable()
+
+    def start(*, insecure: bool) -> Authority:
+        return Authority(lambda: table, confirm, tmp_path, bytes, Mock(), insecure=insecure)
+
+    confirm = AsyncMock()
+    await start(insecure=True).confirmed()
+    await start(insecure=False).confirmed()
+    # The node learns of the token from that time only when it has caught up with the leader.
+    row = TokenRow("tk-1", "root", Role.OPERATOR, "", b"digest")
+    confirm.side_effect = lambda: table.put(PutToken(row), 0)
+    caller.metadata.set([])
+    with pytest.raises(UnauthenticatedError):
+        await start(insecure=True).identify(LIST, CALL)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from unittest.mock import AsyncMock
 
 from prometheus_client import CollectorRegistry
@@ -10,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from prism_contract.errors import UnauthenticatedError
 from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.metrics import AccessMetrics
+from prism_daemon_base.grpc_server.connection import peer_of
 
 ERROR = UnauthenticatedError("the token is unknown")
 
@@ -37,6 +39,11 @@ async def test_ipv6_network_counts_as_one_address_and_its_allowance_comes_back()
     assert await bench.late("ipv6:%5B2001:db8:0:1::1%5D:1") == 0
     bench.now_s = 2.0
     assert await bench.late(*["ipv6:%5B2001:db8::1%5D:1"] * 3) == 1
+
+
+async def test_ipv4_clients_of_an_ipv6_listener_do_not_count_as_one_address() -> None:
+    peers = [peer_of(socket.AF_INET6, (f"::ffff:10.0.0.{n}", 1, 0, 0)) for n in range(101)]
+    assert await Bench().late(*peers) == 0
 
 
 async def test_neither_waiting_answers_nor_addresses_can_use_up_the_memory() -> None:
