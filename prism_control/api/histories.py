@@ -32,7 +32,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.forward import Context, accept_missing, time_left_s
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.histories import protection, readers
 from prism_control.data.histories.episodes import Found, Searcher, encoded, episode_of, find_history
@@ -201,7 +201,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         """Remove a history, and the names of the snapshots of its steps."""
         validation.check_reference(request.sandbox, "sandbox")
         return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._delete(request, context)
+            request,
+            context,
+            lambda request, _left_s: self._delete(request, context),
+            accept_missing,
         )
 
     async def _delete(self, request: pb.DeleteHistoryRequest, context: Context) -> empty_pb2.Empty:

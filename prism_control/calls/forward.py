@@ -61,6 +61,8 @@ _ELECTED_WAIT_S: Final = 1.0
 SAFE_TO_RESEND: Final = frozenset({"NOT_LEADER", "NO_LEADER", "OUTCOME_UNKNOWN", "STOPPING"})
 #: Errors that mean: this attempt proposed nothing. They say nothing about earlier attempts.
 NOT_PROPOSED: Final = frozenset({"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS"})
+#: Errors that mean: the object of a delete does not exist.
+_MISSING: Final = frozenset({NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND"})
 #: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.
 _CONNECTION_LOST: Final = frozenset({"UNAVAILABLE", "CANCELLED"})
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is
@@ -129,7 +131,7 @@ def accept_missing(outcome: Any) -> Any:
 
     Pass this as `resolve_retry` to `Forwarder.call`, if the response has no fields.
     """
-    if isinstance(outcome, PrismError) and outcome.reason != NotFoundError.reason:
+    if isinstance(outcome, PrismError) and outcome.reason not in _MISSING:
         raise outcome
     return b""
 
