@@ -29,6 +29,7 @@ from prism_agent.data.snapshots.tree import (
 from prism_agent.data.workers.allowance import DATA_DISCOUNT
 from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.jobs import Descriptor, Grant, request
+from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
 from prism_formats.archive.attributes import write_attributes
@@ -69,6 +70,13 @@ def new_disk(disks: Disks, path: Path, size_bytes: int) -> Iterator[int]:
                 (path / os.fsdecode(upper)).mkdir(parents=True)
         stack.callback(os.close, top := os.open(path, _DIRECTORY))
         yield top
+        if has_root():
+            sync_new_disk(top)
+
+
+def sync_new_disk(top: int) -> None:
+    """Flush a mounted disk. Only this reports that a write to the node's own disk has failed."""
+    check(libc.syncfs(top), "write the new disk")
 
 
 @contextlib.contextmanager

@@ -116,7 +116,7 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
     end = sum(map(len, first))
     for chunk, size in data.items():
         positions[chunk] = end
-        end = end + size
+        end += size
     digests = [*map(_digest, first), *data]
     try:
         built = erofs.build(_nodes(changes, tree, positions), end, salt=b"".join(digests))

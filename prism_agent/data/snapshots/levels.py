@@ -92,7 +92,7 @@ class Levels:
                 # Trees with the same lowest layer share most of their memory.
                 if (more_bytes := size_bytes - sizes.get(key[0], 0)) > 0:
                     sizes[key[0]] = size_bytes
-                    total_bytes = total_bytes + more_bytes
+                    total_bytes += more_bytes
         return level
 
     def _cache_all(self, levels: Sequence[Level]) -> None:

@@ -215,9 +215,8 @@ def _encode(blocks: dict[int, str], state_offset: int, device_bytes: int) -> byt
 
 def fetch_memory(fetcher: Fetcher, blob_id: str) -> None:
     """Prefetch the start of a VM's memory. Otherwise the guest would fault on each block."""
-    with contextlib.suppress(
-        PrismError, OSError
-    ):  # the VM reports the error when it reads the chunk
+    # The VM reports the error when it reads the chunk.
+    with contextlib.suppress(PrismError, OSError):
         if (machine := _read_header(blob := fetcher.open(blob_id))[1]) is not None:
             parts = _parts(blob, machine.memory_offset, machine.state_offset)
             numbers = [number for _, number, _, _ in itertools.islice(parts, _PREFETCH_CHUNKS)]

@@ -185,7 +185,8 @@ def _merge(read: ScannedDirectory, origin: bytes | None, lower: Directory | None
     directories = frozenset(read.directories)
     if lower is not None:
         lower_files = {name: it for name, it in lower.files.items() if name not in directories}
-        files, directories = lower_files | files, directories | (lower.directories - files.keys())
+        directories |= lower.directories - files.keys()
+        files = lower_files | files
     if origin is None and WHITEOUT in read.files.values():
         files = {name: file for name, file in files.items() if file != WHITEOUT}
     return Directory(read.properties, origin, files, directories)

@@ -124,7 +124,7 @@ class SnapshotMeter:
                     continue
                 new.data = data
                 self._by_owner[owner] = new
-                cpu_s = cpu_s + took_s
+                cpu_s += took_s
                 if new.sizes != old.sizes:
                     self._store.content.on_change()
         return cpu_s

@@ -37,6 +37,7 @@ from prism_agent.data.snapshots.filling import (
     cost_of_filling,
     create_files,
     set_properties,
+    sync_new_disk,
 )
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.merging import build_tree, with_image_links
@@ -64,7 +65,6 @@ from prism_agent.data.workers.jobs import (
 from prism_agent.data.workers.runner import JobRunner
 from prism_agent.linux import loop_device
 from prism_agent.linux.extents import extents
-from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root
 from prism_contract.limits import GIB, MIB
@@ -413,12 +413,11 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
             for written_bytes in _write_data(top, placed, fetch, blob):
                 check_stop()
                 if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:
-                    _sync(top)
+                    sync_new_disk(top)
                 if done_bytes % MIB <= written_bytes or done_bytes == total_bytes:
                     disk.report(done_bytes, total_bytes)
             set_properties(top, placed)
-        # Only a sync reports that a write to the node's own disk has failed.
-        _sync(top)
+        sync_new_disk(top)
 
 
 def _read_tree(
@@ -494,7 +493,3 @@ def _top_of(mount: int) -> Iterator[int]:
 def _check_stop(stop: threading.Event) -> None:
     if stop.is_set():
         raise OSError(errno.ECANCELED, "it was cancelled")
-
-
-def _sync(top: int) -> None:
-    check(libc.syncfs(top), "write the new disk")

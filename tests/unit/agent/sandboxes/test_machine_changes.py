@@ -13,9 +13,9 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from prism.history.v1 import history_pb2
 
-from prism_agent.data.disks.disk import Disks
+from prism_agent.data.disks.disk import Disks, create_empty
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
-from prism_agent.data.snapshots.filling import NewDisk, new_guest_disk
+from prism_agent.data.snapshots.filling import NewDisk, new_disk, new_guest_disk
 from prism_agent.data.snapshots.guest_disk import ChangesRefusedError
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Directory, File, Piece
@@ -28,6 +28,7 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 from tests import needs
 from tests.rigs.waiting import until
+from tests.unit.agent.data.snapshots.builders import mounted
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 
@@ -98,6 +99,18 @@ def test_files_that_exceed_a_new_disk_are_no_fault_of_the_node(
         new_guest_disk(Disks(tmp_path), tmp_path / "disk", 16 * MIB, lambda: None) as top,
     ):
         Levels.fill_disk(levels, (), True, NewDisk(top), Progress(check))
+
+
+@needs.root
+def test_a_new_disk_fails_if_the_node_has_no_space_for_its_files(tmp_path: Path) -> None:
+    """The writes succeed. They fail only later, when the kernel writes their data back."""
+    create_empty(tmp_path / "node", 2 * MIB)
+    with (
+        mounted(tmp_path / "node") as node,
+        pytest.raises(OSError, match="write the new disk"),
+        new_disk(Disks(tmp_path), node / "disk", 8 * MIB) as top,
+    ):
+        Path(f"/proc/self/fd/{top}/file").write_bytes(b"x" * 3 * MIB)
 
 
 async def test_a_recovery_is_not_repeated_if_its_files_exceed_the_disk() -> None:
