@@ -819,6 +819,12 @@ class Reconnection:
         self._deadline: Deadline | None = None
         self._since_response = Deadline(self._timeout_s)
 
+    async def wait_if_resuming(self, error: UnreachableError) -> None:
+        """Like `wait`, but raise the error of a first attempt, whose address may be wrong."""
+        if not self.attempts.has_failed:
+            raise error
+        await self.wait(error)
+
     async def wait(self, error: PrismError) -> None:
         """Wait until the next attempt.
 

@@ -74,10 +74,14 @@ async def import_data_set(
         on_progress(done_bytes, archive.size_bytes)
 
     while True:
-        prepared: pb.PrepareImportResponse = await connection.call(
-            lambda stubs: stubs.images.PrepareImport,
-            pb.PrepareImportRequest(image=image, node=node, shared=shared),
-        )
+        try:
+            prepared: pb.PrepareImportResponse = await connection.call(
+                lambda stubs: stubs.images.PrepareImport,
+                pb.PrepareImportRequest(image=image, node=node, shared=shared),
+            )
+        except UnreachableError as error:
+            await reconnection.wait_if_resuming(error)
+            continue
         # Name the chosen node in retries, because a new leader would not know the choice.
         node = prepared.node
         pieces, bases = _plan(archive, prepared.bases)

@@ -17,7 +17,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.waking import may_wake, open_when_ready, wake
 from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
-from prism_client.errors import ClientError, UnreachableError
+from prism_client.errors import ClientError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.addresses import Address
@@ -181,10 +181,8 @@ class PortForwarder:
                 is_complete = True
             finally:
                 stream.close()
-        except RemoteError as error:
+        except PrismError as error:
             self._report(port, error)
-        except UnreachableError as error:
-            self._on_error(port, error)
         except _LocalConnectionLostError:
             pass
         finally:
@@ -198,6 +196,7 @@ class PortForwarder:
         Raises:
             RemoteError: Nothing listens on the port, or the sandbox does not run.
             UnreachableError: No control node accepts a connection.
+            PrismError: The sandbox cannot be woken.
         """
         try:
             return await self._connect(port)
@@ -273,12 +272,15 @@ class PortForwarder:
             delay_s = min(2 * delay_s, _PROBE_MAX_S)
         return False
 
-    def _report(self, port: int, error: RemoteError) -> None:
+    def _report(self, port: int, error: PrismError) -> None:
         # This client has cancelled the call, because the local connection was lost.
         if error.reason == "CANCELLED":
             return
         self._on_error(port, error)
-        if error.reason in SANDBOX_ENDED_REASONS or error.status_code is grpc.StatusCode.NOT_FOUND:
+        is_missing = (
+            isinstance(error, RemoteError) and error.status_code is grpc.StatusCode.NOT_FOUND
+        )
+        if error.reason in SANDBOX_ENDED_REASONS or is_missing:
             self._is_sandbox_gone = True
             self.stop()
 

@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 StepKind = Literal["command", "file_call", "mark", "save", "notice", "start", "end"]
 #: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
 _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
+#: The programs for which these options are followed by a script.
+_SHELLS: Final = ("sh", "ash", "bash", "dash", "fish", "ksh", "zsh")
 
 
 def kind_of(step: pb.Step) -> StepKind:
@@ -38,7 +40,7 @@ def command_of(step: pb.Step) -> str:
     argv = step.argv
     if step.kind == pb.STEP_KIND_MARK:  # the text of a mark needs no shell quoting
         return " ".join(argv)
-    is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].endswith("sh")
+    is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].rpartition("/")[2] in _SHELLS
     return argv[-1] if is_script else shlex.join(argv)
 
 

@@ -46,7 +46,14 @@ async def list_images(
     pages = [
         page async for page in connection.pages(lambda stubs: stubs.images.ListImages, request)
     ]
-    return [image for page in pages for image in page.images], list(pages[-1].failures)
+    return [image for page in pages for image in page.images], _failures_of(pages)
+
+
+def _failures_of(
+    pages: Sequence[pb.ListImagesResponse | snapshot_pb2.ListSnapshotsResponse],
+) -> list[pb.NodeFailure]:
+    """Return one failure for each node that has missed a page. Each page asks the nodes again."""
+    return list({each.node_id: each for page in pages for each in page.failures}.values())
 
 
 async def pull_image(
@@ -124,6 +131,8 @@ async def import_image(
                 raise
             await reconnection.wait(error)
             archive.seek(start)
+        except UnreachableError as error:
+            await reconnection.wait_if_resuming(error)
 
 
 async def _send_archive(
@@ -282,7 +291,7 @@ async def list_snapshots(
     request = snapshot_pb2.ListSnapshotsRequest(label_selector=check_texts("labels", labels))
     responses = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request, timeout_s)
     pages = [page async for page in responses]
-    return [snapshot for page in pages for snapshot in page.snapshots], list(pages[-1].failures)
+    return [snapshot for page in pages for snapshot in page.snapshots], _failures_of(pages)
 
 
 async def get_snapshot(

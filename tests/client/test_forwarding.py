@@ -66,3 +66,25 @@ async def test_a_port_stays_private_if_it_can_have_no_url() -> None:
     with pytest.raises(InvalidArgumentError):
         await create_url(connection, pb.Sandbox(), 80, 60, public=True)
     connection.call.assert_not_called()
+
+
+async def test_a_sandbox_that_wakes_too_late_fails_only_one_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    late = ClientError("the sandbox is still stopping", reason="WAIT_TIMEOUT")
+    monkeypatch.setattr(PortForwarder, "connect", AsyncMock(side_effect=late))
+    on_error = Mock()
+    forwarder = PortForwarder(Mock(), pb.Sandbox(), on_error)
+    listener = socket.create_server(("127.0.0.1", 0))
+    async with asyncio.TaskGroup() as group:
+        group.create_task(forwarder.serve([(listener, 80)]))
+        for _ in range(2):
+            with pytest.raises(ConnectionResetError):
+                await read_from(listener)
+        forwarder.stop()
+    on_error.assert_called_with(80, late)
+
+
+async def read_from(listener: socket.socket) -> bytes:
+    reader, _writer = await asyncio.open_connection(*listener.getsockname())
+    return await reader.read()

@@ -13,12 +13,14 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc.aio
 import pytest
+from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2, snapshot_pb2
 
 from prism_client.aio import channels
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import take_submission
+from prism_client.aio.images import list_images, list_snapshots
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles, list_changes
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import load_config
@@ -163,3 +165,14 @@ async def test_a_pool_drops_the_channel_of_an_old_certificate_and_its_calls_go_o
     finally:
         await pool.close()
         await server.stop(None)
+
+
+async def test_a_list_names_each_node_that_has_missed_one_of_its_pages() -> None:
+    failure = image_pb2.NodeFailure(node_id="one")
+
+    async def pages(*_: object) -> AsyncIterator[Mock]:
+        for failures in ([failure], [failure], []):
+            yield Mock(images=[], snapshots=[], failures=failures)
+
+    assert await list_images(Mock(pages=pages)) == ([], [failure])
+    assert await list_snapshots(Mock(pages=pages)) == ([], [failure])

@@ -2,11 +2,15 @@
 
 import io
 import os
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.image.v1 import image_pb2
 
+from prism_client import UnreachableError
 from prism_client.aio.connection import Connection
+from prism_client.aio.data_sets import import_data_set
 from prism_client.aio.images import import_image
 from prism_client.config import ClientConfig
 from prism_contract import errors
@@ -56,3 +60,29 @@ async def test_each_outage_of_a_long_import_has_its_own_timeout(
     monkeypatch.setattr("prism_client.failures.time", Mock(monotonic=lambda: now_s))
     await import_image(Mock(timeout_s=30, connect=AsyncMock(return_value=Mock())), Archive(b"ab"))
     call.finish.assert_awaited_once()
+
+
+@pytest.mark.parametrize("kind", ["images", "data_sets"])
+async def test_only_an_import_that_has_begun_waits_for_a_control_node_to_restart(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done = image_pb2.ImportImageResponse(images=[{}])
+    call = Mock(write=AsyncMock(), finish=AsyncMock(side_effect=[BROKEN, done]))
+    monkeypatch.setattr(f"prism_client.aio.{kind}.RequestStream", Mock(return_value=call))
+    monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 0)
+    down = UnreachableError("no answer")
+    connection = Mock(timeout_s=30, connect=AsyncMock(return_value=Mock()), call=AsyncMock())
+    answer = Mock() if kind == "images" else image_pb2.PrepareImportResponse()
+    first_contact = connection.connect if kind == "images" else connection.call
+    first_contact.side_effect = [down, answer, down, answer]
+    (tmp_path / "file").write_text("data")
+
+    async def send() -> object:
+        if kind == "images":
+            return await import_image(connection, io.BytesIO(b"data"))
+        return await import_data_set(connection, str(tmp_path), "data:1")
+
+    with pytest.raises(UnreachableError):
+        await send()
+    await send()
+    assert call.finish.await_count == 2
