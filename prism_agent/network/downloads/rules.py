@@ -47,6 +47,8 @@ def for_cache(head: Head) -> Head | None:
     """Return a head as the cache stores it; None if a shared cache must not store it."""
     if not _is_small(head) or not any(map(head.get, _CACHE_HEADERS)) or head.status >= 500:
         return None
+    if _is_event_stream(head):
+        return None
     # A response with a cookie is for one client, unless its host says otherwise.
     if head.get("set-cookie") and "public" not in head.get("cache-control").lower():
         return None
@@ -57,14 +59,17 @@ def for_cache(head: Head) -> Head | None:
         return None
     if not isinstance(state, hishel.StoreAndUse) or "*" in state.response.headers.get("vary", ""):
         return None
-    return _with_headers(head, state.response.headers)
+    stored = _with_headers(head, state.response.headers)
+    # A response that is stale at once and has no validator is good for only one request. If it were
+    # stored, other requests would get it while it arrives.
+    return stored if conditions(stored) or is_fresh(stored, None) else None
 
 
 def for_recording(head: Head) -> Head | None:
     """Return a head as a recording keeps it; None if the request should be tried again."""
     if head.status in _TRANSIENT_STATUSES or head.status >= 500 or not _is_small(head):
         return None
-    if head.get("content-type").startswith("text/event-stream"):  # it may have no end
+    if _is_event_stream(head):
         return None
     return _with_headers(head, _response(head).headers)
 
@@ -110,6 +115,11 @@ def _cache_state(head: Head, age_s_max: int | None) -> Any:
         return hishel.IdleClient(_OPTIONS).next(_request(age_s_max), [_entry(head)])
     except _MALFORMED:
         return None
+
+
+def _is_event_stream(head: Head) -> bool:
+    """Return whether a response has server-sent events: it is for one client, and may not end."""
+    return head.get("content-type").lower().startswith("text/event-stream")
 
 
 def _is_small(head: Head) -> bool:

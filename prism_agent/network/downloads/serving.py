@@ -420,8 +420,10 @@ class Request:
 
     async def _copy_body(self, answer: CachedResponse, body: _Body) -> None:
         try:
-            with contextlib.suppress(NoRoomError):
-                await self._store(answer, body)
+            await self._store(answer, body)
+        except NoRoomError:
+            if self._mode is Mode.CACHE:  # another copy would fail at the same point
+                self._bypass_for_a_while("")
         finally:
             self._answers.fail(answer)
             self._answers.release(answer)
@@ -464,16 +466,20 @@ class Request:
                 ) from None
             # Do not remember other errors of the host: they may be temporary.
             if head.status == 200 or answer.head is not None:
-                passed = self._shared.passed
-                passed[self._scope, self._key] = time.monotonic() + _BYPASS_S, str(error)
-                if len(passed) > _BYPASSED_MAX:
-                    del passed[next(iter(passed))]
+                self._bypass_for_a_while(str(error))
             raise _BypassError(str(error)) from None
         except (OSError, EOFError):
             self.log_interruption()
             raise
         finally:
             self._user.unfinished.discard(self)
+
+    def _bypass_for_a_while(self, why: str) -> None:
+        """Let the next requests with this key go directly to the host."""
+        passed = self._shared.passed
+        passed[self._scope, self._key] = time.monotonic() + _BYPASS_S, why
+        if len(passed) > _BYPASSED_MAX:
+            del passed[next(iter(passed))]
 
     def log_interruption(self) -> None:
         """Add a gap to the recording if the download is unfinished. A second call does nothing.

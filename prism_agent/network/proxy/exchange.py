@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -103,6 +104,8 @@ class HttpStream:
         self.protocol = h11.Connection(role, max_incomplete_event_size=_HEADERS_BYTES_MAX)
         self._reader = reader
         self._writer = writer
+        #: The event loop's time at the last write.
+        self._written_s = -math.inf
 
     @property
     def address(self) -> str:
@@ -120,13 +123,25 @@ class HttpStream:
         return self.protocol.our_state is h11.DONE and self.protocol.their_state is h11.DONE
 
     async def read(self, timeout_s: float | None = _IDLE_TIMEOUT_S) -> bytes:
-        """Return the next data; empty means that the other side has closed the connection."""
+        """Return the next data; empty means that the other side has closed the connection.
+
+        Each write restarts the default timeout, because the other side may be silent while it
+        receives data: a host during an upload, or a program that listens to a WebSocket.
+        """
         await wait_for_turn()
-        async with asyncio.timeout(timeout_s):
-            return await self._reader.read(_BLOCK_BYTES)
+        is_restarted_by_writes = timeout_s == _IDLE_TIMEOUT_S
+        while True:
+            try:
+                async with asyncio.timeout(timeout_s) as timeout:
+                    return await self._reader.read(_BLOCK_BYTES)
+            except TimeoutError:
+                timeout_s = self._written_s + _IDLE_TIMEOUT_S - asyncio.get_running_loop().time()
+                if not (is_restarted_by_writes and timeout.expired() and timeout_s > 0):
+                    raise
 
     async def write(self, data: bytes) -> None:
         """Write data, and wait while the send buffer is full."""
+        self._written_s = asyncio.get_running_loop().time()
         self._writer.write(data)
         async with asyncio.timeout(_IDLE_TIMEOUT_S):
             await self._writer.drain()

@@ -87,8 +87,12 @@ def make_lookup(
     method: bytes, target: bytes, headers: Headers, body: bytes
 ) -> tuple[Lookup, RequestConditions]:
     """Return the store lookup and the conditions of a request that `why_private` has allowed."""
-    keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEY_HEADERS}
-    values = {name.decode(): value.decode("latin-1") for name, value in headers}
+    # A repeated header is a list (RFC 9110, section 5.3). Clients of registries repeat Accept.
+    joined: dict[bytes, bytes] = {}
+    for name, value in headers:
+        joined[name] = b", ".join(filter(None, (joined.get(name), value)))
+    keyed = {b"accept": b"*/*"} | {name: joined[name] for name in joined.keys() & _KEY_HEADERS}
+    values = {name.decode(): value.decode("latin-1") for name, value in joined.items()}
     conditions = RequestConditions(
         *(values.get(name.replace("_", "-"), "") for name in RequestConditions._fields)
     )

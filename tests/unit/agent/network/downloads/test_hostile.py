@@ -24,6 +24,7 @@ from prism_agent.network.proxy.store_link import Head, Link
 from prism_agent.secret_store import SecretStore
 from prism_contract.errors import PermissionDeniedError, QuotaExceededError
 from prism_daemon_base.recording_gaps import Gap, describe_gaps, read_gaps
+from tests.unit.agent.network.downloads.sizes import STORE_BYTES
 
 VERSIONS = [pb.RecordingVersion(digest="a")]
 
@@ -270,3 +271,22 @@ async def test_a_refusal_for_an_ended_sandbox_keeps_the_answers_of_a_new_one(
     async with asyncio.timeout(30):
         assert await calls.get() == "new"
     assert node.answers.by_ticket(ticket) is not None
+
+
+async def test_a_request_goes_to_its_host_if_the_copy_from_another_node_does_not_fit(
+    node: Node,
+) -> None:
+    async def read(*_: object) -> AsyncIterator[bytes]:
+        yield msgspec.json.encode(Head(200, [("cache-control", "max-age=600")]))
+        yield bytes(STORE_BYTES)
+
+    node.cluster.read = read
+    node.cluster.find.return_value = pb.FindAnswerResponse(ticket="a")
+    node.downloads.add("one", sandbox_pb2.SandboxSpec(downloads="cache"))
+    async with node.ask("one") as proxy:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                if isinstance(await proxy.receive(), store_link.Found):
+                    await proxy.send(store_link.Read(0, -1))
+    async with node.ask("one") as proxy:
+        assert isinstance(await proxy.receive(), store_link.Bypass)

@@ -125,3 +125,23 @@ def test_large_heads_and_streams_of_events_are_not_recorded() -> None:
     large = Head(200, [("cache-control", "max-age=600"), ("x-large", "x" * 20_000)])
     assert rules.for_cache(large) is rules.for_recording(large) is None
     assert rules.for_recording(Head(200, [("content-type", "text/event-stream")])) is None
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_stored"),
+    [
+        ({"content-type": "text/event-stream", "etag": '"a"'}, False),
+        ({"cache-control": "no-cache"}, False),
+        ({"cache-control": "max-age=0"}, False),
+        ({"cache-control": "no-cache", "etag": '"a"'}, True),
+    ],
+)
+def test_a_response_for_only_one_request_is_not_shared_while_it_arrives(
+    headers: dict[str, str], is_stored: bool
+) -> None:
+    assert (rules.for_cache(Head(200, [*headers.items()])) is not None) is is_stored
+
+
+def test_the_host_gets_all_values_of_a_repeated_header() -> None:
+    lookup, _ = sharing.make_lookup(b"GET", b"/", [(b"accept", b"a/b"), (b"accept", b"c/d")], b"")
+    assert (b"accept", b"a/b, c/d") in sharing.headers_for_host(lookup, "example.org")

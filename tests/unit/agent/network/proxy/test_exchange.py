@@ -2,9 +2,10 @@
 
 import asyncio
 import itertools
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import h11
+import pytest
 
 from prism_agent.network.proxy.exchange import HttpStream, Redaction
 
@@ -45,3 +46,28 @@ def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
         # If the sizes depended on the secret, a program could let a host return its guesses.
         assert [len(each) for each in passed] == [len(other.feed(part)) for part in parts]
     assert Redaction([b"abc", b"abcdef"]).hide(b"abcdef") == b"***def"
+
+
+async def test_a_connection_is_idle_only_if_no_data_flows_in_either_direction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A host is silent during a long upload, and so is a program that listens to a WebSocket."""
+    loop = asyncio.get_running_loop()
+    now_s = loop.time()
+    monkeypatch.setattr(loop, "time", lambda: now_s)
+    stream = HttpStream(h11.CLIENT, asyncio.StreamReader(), Mock(drain=AsyncMock()))
+    async with asyncio.TaskGroup() as tasks:
+
+        async def wait_for_timeout() -> None:
+            with pytest.raises(TimeoutError):
+                await stream.read()
+
+        reading = tasks.create_task(wait_for_timeout())
+        for minute in range(80):
+            if minute < 60:
+                await stream.write(b"a")
+            now_s += 60
+            await asyncio.sleep(0)
+            if minute < 70:
+                assert not reading.done()
+        assert reading.done()
