@@ -158,7 +158,9 @@ class Database:
         """Load rows from a file, which is a hundred times as fast as parameters are."""
         with (path := self._directory / "rows.json").open("wb") as file:
             file.writelines(map(msgspec.json.Encoder().encode_lines, batches))
-        source = f"read_json(?, format = 'newline_delimited', columns = {_COLUMNS})"
+        # With partitioning, a directory such as "disk=1" in the path would become a column.
+        options = "format = 'newline_delimited', hive_partitioning = false"
+        source = f"read_json(?, {options}, columns = {_COLUMNS})"
         try:
             self.connection.execute(f"INSERT INTO {table} {_ROWS} {source}", [str(path)])
         finally:

@@ -83,5 +83,7 @@ def _is_valid(field: FieldDescriptor, value: Any) -> bool:
         return time.seconds in seconds and 0 <= time.nanos < 1_000_000_000
     if isinstance(value, float):
         return math.isfinite(value)
+    if field.message_type is not None:  # the value is in a map
+        field = field.message_type.fields_by_name["value"]
     # Sizes and counts have 64 bits. 32-bit fields, such as a priority, can be negative.
     return field.type != FieldDescriptor.TYPE_INT64 or 0 <= value <= limits.AMOUNT_MAX

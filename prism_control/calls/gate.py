@@ -86,7 +86,7 @@ _ABSENT: Final = (NodeUnreachableError.reason, SandboxSavedError.reason)
 
 
 class Gate:
-    """The way of one call to its sandbox.
+    """Leads one call to its sandbox, and waits or repeats the call where necessary.
 
     Args:
         api: The parts of this control node.

@@ -137,13 +137,14 @@ def parse_duration_ms(
     if duration is None:
         return int(default_s * 1000)
     nanoseconds = duration.seconds * 10**9 + duration.nanos
-    if nanoseconds < 0 or nanoseconds > max_s * 10**9:
-        raise InvalidArgumentError(
-            f"{field}: must be at most {format_time(max_s)}, not {format_time(nanoseconds / 1e9)}"
-            if nanoseconds > 0
-            else f"{field}: must not be negative",
-            field=field,
-        )
+    if nanoseconds < 0:
+        raise InvalidArgumentError(f"{field}: must not be negative", field=field)
+    if nanoseconds > max_s * 10**9:
+        text = f"{field}: must be at most {format_time(max_s)}"
+        # A value just above the limit is rounded to the same text.
+        if (given := format_time(nanoseconds / 1e9)) != format_time(max_s):
+            text += f", not {given}"
+        raise InvalidArgumentError(text, field=field)
     return nanoseconds // 10**6
 
 

@@ -274,8 +274,8 @@ def _rows_for_part(rows: Iterable[HistoryRow]) -> list[HistoryRow]:
     streams = 0
     for row in islice(rows, PART_HISTORIES_MAX):
         chosen.append(row)
-        size_bytes = size_bytes + row.row_bytes
-        streams = streams + len(row.streams)
+        size_bytes += row.row_bytes
+        streams += len(row.streams)
         if size_bytes > _ROWS_BYTES_MAX or streams > _STREAMS_MAX:
             break
     return chosen

@@ -141,7 +141,7 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     owner, plain = split_owner(name)
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
-    (sandbox_id, number) = parsed
+    sandbox_id, number = parsed
     note = ""
     if sandbox_id in api.machine().histories.of_owner(owner):
         await SandboxWaiter(api).wait_if_deleting(sandbox_id)

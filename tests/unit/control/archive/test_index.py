@@ -29,7 +29,8 @@ VISIBLE = [facts_of(episode(it)) for it in range(80) if it not in (27, 41, 50)]
 
 @pytest.fixture(scope="module")
 def database(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
-    made = Database(tmp_path_factory.mktemp("data") / "it's an index")
+    # DuckDB can take a directory with "=" for a partition, and then adds a column.
+    made = Database(tmp_path_factory.mktemp("data") / "disk=it's an index")
     with made.connection:
         made.update([part(40), part(80, "other"), part(100), part(0), part(60), part(20)], ())
         made.update((), ["log-100"])

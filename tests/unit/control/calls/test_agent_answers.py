@@ -10,7 +10,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_contract.limits import AMOUNT_MAX, MIB
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.projects.service import ProjectServicer
-from prism_control.calls.agent_answers import check_answer
+from prism_control.calls.agent_answers import WrongAnswerError, check_answer
 from prism_control.state.commands import SetNodeImages
 from prism_control.state.nodes import Inventory, ReportedObject
 from tests.rigs.leader import CALL, Leader
@@ -60,6 +60,12 @@ async def test_the_sum_of_many_large_images_does_not_overflow() -> None:
     leader.run(SetNodeImages("n2", "i1", (), Inventory(tuple(large))))
     service = ProjectServicer(leader.api, lambda _: False)
     assert (await service.GetProject(project_pb2.GetProjectRequest(), CALL)).usage.images == 301
+
+
+@pytest.mark.parametrize("size_bytes", [-1, AMOUNT_MAX + 1])
+async def test_an_impossible_size_in_a_map_is_refused(size_bytes: int) -> None:
+    with pytest.raises(WrongAnswerError, match="layer_bytes is out of range"):
+        await check_answer(pb.PullImageResponse(layer_bytes={"sha256:a": size_bytes}), "n1")
 
 
 async def test_a_spec_may_have_maps_and_a_negative_priority() -> None:
