@@ -71,7 +71,11 @@ class AdoptHandler:
 
     async def _adopt(self, record: Record) -> None:
         if record.has_memory or record.phase is Phase.SAVING:
-            note_memory(record, self._state.journal.directory(record.sandbox_id) / DISK)
+            try:
+                note_memory(record, self._state.journal.directory(record.sandbox_id) / DISK)
+            except OSError as error:
+                # One bad disk must not end the agent. The next start reads the header again.
+                log_warning("cannot read the disk of a saved sandbox", record, error)
         if record.has_memory and record.phase is Phase.SAVING:  # the save was complete
             record.phase = Phase.STOPPED
             record.phase_time_s = time.time()

@@ -148,6 +148,12 @@ class SandboxHandle:
         """Measures the sandbox's use of the node; None if it does not run, or is not measured."""
         return None if self.running is None else self.running.guest.footprint
 
+    def update_spec(self) -> None:
+        """Take the spec from the record, and pass it on to the execs."""
+        self.spec = parse_spec(self.record.wanted.spec)
+        if self.execs_or_none is not None:
+            self.execs_or_none.spec = self.spec
+
     def lose_execs(self) -> None:
         """Mark the execs as ended, after the processes of the sandbox have ended."""
         if self.execs_or_none is not None:

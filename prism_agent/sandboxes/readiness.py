@@ -213,7 +213,7 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
         sample()
         timer.cancel()
         wait.spent_s += loop.time() - began_s
-        wait.cpu_wait_s = wait.cpu_wait_s + cpu.total_s
+        wait.cpu_wait_s += cpu.total_s
         wait.was_runnable = cpu.was_runnable
 
 

@@ -5,7 +5,7 @@ import errno
 from typing import Final
 
 from prism_agent.reconciler.model import UP
-from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
+from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.errors import PrismError
@@ -25,7 +25,7 @@ class ResizeHandler:
         """Write the new limits of a sandbox to the journal, then set them."""
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
-            handle.spec = parse_spec(handle.record.wanted.spec)
+            handle.update_spec()
             handle.is_resizing = True
             self._state.batch.run_after_write(self._resize(handle, handle.record.wanted.spec))
 

@@ -131,7 +131,7 @@ class RestoreHandler:
         """Write the journal record of a sandbox, then remove its programs and its files."""
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
-            handle.spec = parse_spec(handle.record.wanted.spec)
+            handle.update_spec()
             handle.disk.interrupt_copy()  # the processes cannot end while they wait for their disk
             self._state.batch.run_after_write(self._discard(handle))
 

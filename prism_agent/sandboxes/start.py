@@ -273,21 +273,23 @@ class StartHandler:
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
-        def look() -> None:
+        def check_launch() -> None:
             nonlocal timer
             if state.reconciler.sandboxes[sandbox_id].must_be_deleted:
                 deadline.reschedule(0)
                 return
-            timer = loop.call_later(limits.SLOW_START_S, look)
+            timer = loop.call_later(limits.SLOW_START_S, check_launch)
             with suppress(OSError):  # its cgroup does not exist yet
                 runtime.limit_cpu(handle.record, handle.spec)
             state.perform(state.reconciler.start_is_slow(sandbox_id))
 
-        timer = loop.call_later(limits.SLOW_START_S, look)
+        timer = loop.call_later(limits.SLOW_START_S, check_launch)
         try:
             async with asyncio.timeout(None) as deadline:
                 yield
         except TimeoutError:
+            if not deadline.expired():
+                raise
             raise StartError("the sandbox was deleted during its start") from None
         finally:
             timer.cancel()

@@ -101,7 +101,7 @@ class ExecManager(ExecTracker):
         Raises:
             PrismError: The image has no command, or it cannot be started; see `start`.
         """
-        request = main_request(self._spec, self._image_config())
+        request = main_request(self.spec, self._image_config())
         request.request_id = generate_id("rq")
         self._table.rename(MAIN_ID, generate_id("ex"))
         return await self.start(request, MAIN_ID)
@@ -138,7 +138,7 @@ class ExecManager(ExecTracker):
 
     async def _prepare(self, start: sandbox_pb2.ExecStart) -> ExecContext | None:
         """Wait for the connection, and return the context of a request; None if it has run."""
-        await self._secrets.wait(self._spec)
+        await self._secrets.wait(self.spec)
         context = None
         while True:
             # While the agent reconnects, it cannot know whether this request has run.
@@ -150,13 +150,13 @@ class ExecManager(ExecTracker):
 
     async def _find_context(self, start: sandbox_pb2.ExecStart) -> ExecContext:
         variables = {
-            **trust_variables(self._spec),
-            **self._spec.env,
-            **self._secrets.environment(self._spec),
+            **trust_variables(self.spec),
+            **self.spec.env,
+            **self._secrets.environment(self.spec),
         }
-        options = trust_options(self._spec)
+        options = trust_options(self.spec)
         context = await find_context(self._running, start.user, variables, start.groups, options)
-        if not (start.user or start.groups or self._image_config().user or self._spec.secrets):
+        if not (start.user or start.groups or self._image_config().user or self.spec.secrets):
             self._default_context = context
         return context
 
@@ -177,10 +177,10 @@ class ExecManager(ExecTracker):
         has_variables = self._remember_variables(start)
         session = None
         if start.image_command:
-            start = with_image_command(start, self._spec.image, self._image_config())
+            start = with_image_command(start, self.spec.image, self._image_config())
         elif start.session:
             session = f"{context.user.uid}/{start.session}"
-            secrets = self._secrets.readable(self._spec)
+            secrets = self._secrets.readable(self.spec)
             start = in_session(start, context, secrets, self._last_status(session))
         record = ExecRecord(
             exec_id=exec_id or generate_id("ex"),
@@ -196,7 +196,7 @@ class ExecManager(ExecTracker):
             helper=start.helper,
             omit_from_logs=start.omit_from_logs,
             detached=start.detach,
-            restarts=start.restarts and self._spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE,
+            restarts=start.restarts and self.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE,
             has_variables=has_variables,
             timeout_s=start.timeout.ToNanoseconds() / 1e9 if start.HasField("timeout") else 0.0,
             cpu_time_ns=start.cpu_time.ToNanoseconds() if start.HasField("cpu_time") else 0,

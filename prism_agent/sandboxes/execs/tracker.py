@@ -59,7 +59,7 @@ class ExecTracker(ExecControl):
     ) -> None:
         super().__init__(disconnect_grace_s)
         self.directory = directory / "execs"
-        self._spec = spec
+        self.spec = spec
         #: The sandbox's processes and files; None before the first connection.
         self._running: RunningSandbox | None = None
         self._failed_read = failed_read
@@ -190,7 +190,7 @@ class ExecTracker(ExecControl):
         self._stop_s = math.inf
         self._ended_execs = None
         self.has_orphans = bool(self._table.all())
-        bounds = self._spec.limits
+        bounds = self.spec.limits
         client.send(
             Message(Request.LIMITS, 0, bounds.open_files_max, bounds.output_bytes_per_second)
         )

@@ -3,6 +3,7 @@
 import errno
 import subprocess
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
@@ -10,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent import limits
 from prism_agent.node.purge import purge
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
+from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.fake import FakeRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
@@ -92,3 +94,32 @@ async def test_a_sandbox_gets_the_first_runtime_that_has_all_that_it_needs(tmp_p
     assert sandboxes["plain"].runtime == "fake"
     assert sandboxes["volume"].runtime == "with-volumes"
     assert sandboxes["named"].message == "the runtime fake does not support volumes"
+
+
+async def test_commands_get_the_network_that_a_stopped_sandbox_was_given(tmp_path: Path) -> None:
+    """The network decides whether commands get the variables that make them trust the proxy."""
+    spec = sandbox_pb2.SandboxSpec(downloads="cache")
+
+    async def assign(desired: Desired, epoch: int, phase: Phase) -> None:
+        wanted = WantedSandbox(SANDBOX, 1, desired, epoch, spec=spec.SerializeToString())
+        node.sandboxes.assign(1, [wanted], complete=False)
+        await node.wait_for(phase)
+
+    async with Node(tmp_path, ProcessRuntime()).running() as node:
+        await assign(Desired.RUNNING, 1, Phase.READY)
+        await assign(Desired.STOPPED, 1, Phase.STOPPED)
+        spec.network.mode = sandbox_pb2.NETWORK_MODE_EGRESS
+        await assign(Desired.RUNNING, 2, Phase.READY)
+        assert node.sandboxes.access.execs(SANDBOX).spec == spec
+
+
+async def test_a_timeout_while_volumes_are_filled_is_not_reported_as_a_delete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = OSError(errno.ETIMEDOUT, "the volume does not answer")
+    monkeypatch.setattr(SandboxDisks, "may_populate_mounts", True)
+    monkeypatch.setattr(FakeRuntime, "start", AsyncMock(side_effect=error))
+    async with Node(tmp_path).running() as node:
+        node.assign([SANDBOX])
+        await node.wait_for(Phase.FAILED)
+    assert "the volume does not answer" in node.reconciler.sandboxes[SANDBOX].message

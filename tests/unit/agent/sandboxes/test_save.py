@@ -50,6 +50,16 @@ async def test_saved_programs_survive_a_reboot(
         assert find_saved(node.path / SANDBOX / "disk") is None
 
 
+async def test_the_agent_starts_although_it_cannot_read_a_saved_disk(tmp_path: Path) -> None:
+    async with Node(tmp_path).running() as node:
+        await start_and_save(node)
+    disk = node.path / SANDBOX / "disk"
+    disk.unlink()
+    disk.symlink_to(disk)  # not even root can open this
+    async with Node(tmp_path).running() as node:
+        assert node.registered_states() == {SANDBOX: SAVED}
+
+
 async def test_a_stop_drops_them_and_a_resume_then_fails(tmp_path: Path) -> None:
     async with Node(tmp_path).running() as node:
         await start_and_save(node)
