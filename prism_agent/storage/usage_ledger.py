@@ -87,7 +87,7 @@ class UsageLedger:
     Args:
         path: The file. If it does not exist or is damaged, a new ledger begins.
         boot_id: Id of the machine's current boot. Counters and times of an earlier boot are
-            discarded.
+            discarded, but the sizes of the disks are kept.
     """
 
     def __init__(self, path: Path, boot_id: str) -> None:
@@ -104,7 +104,10 @@ class UsageLedger:
             return
         if content.boot_id != boot_id:
             content.boot_id = boot_id
-            content.sandboxes = {}
+            content.sandboxes = {
+                key: CountedUsage(each.project, _now_s(), runs=False, disk_mib=each.disk_mib)
+                for key, each in content.sandboxes.items()
+            }
         self._content = content
 
     @property
@@ -136,7 +139,8 @@ class UsageLedger:
         now_s = _now_s()
         counted = self._content.sandboxes.get(sandbox_id)
         if counted is None:
-            counted = self._content.sandboxes[sandbox_id] = CountedUsage(project, now_s)
+            counted = CountedUsage(project, now_s, runs=reading is not None)
+            self._content.sandboxes[sandbox_id] = counted
         sums = self._sums(counted.project)
         elapsed_s = max(0.0, now_s - counted.at_s)
         counted.at_s = now_s

@@ -76,3 +76,25 @@ def test_counters_of_an_earlier_boot_are_void(tmp_path: Path, clock: Clock) -> N
     again.start("s", "ml")
     again.count("s", "ml", reading(1.0))
     assert again.projects["ml"].cpu_s == 31.0
+
+
+def test_a_sandbox_that_was_only_seen_stopped_does_not_run(tmp_path: Path) -> None:
+    """Otherwise its delete would add run time."""
+    ledger = UsageLedger(tmp_path / "usage", "boot")
+    ledger.count("s", "ml", None)
+    assert not ledger.runs("s")
+
+
+def test_the_disk_of_a_stopped_sandbox_still_counts_after_a_reboot(
+    tmp_path: Path, clock: Clock
+) -> None:
+    ledger = UsageLedger(tmp_path / "usage", "boot")
+    ledger.start("s", "ml")
+    ledger.count("s", "ml", reading(1.0))
+    ledger.stop("s")
+    ledger.save()
+    clock.now_s = 5.0
+    again = UsageLedger(tmp_path / "usage", "next boot")
+    clock.now_s += 10
+    again.count("s", "ml", None)
+    assert again.projects["ml"].disk_mib_s == 100.0
