@@ -79,9 +79,8 @@ class NodeGroups:
         self._scaler = Scaler(random.Random().random, providers.cost_max)  # noqa: S311 - for names
         #: Groups whose provider does not work. They get no new machines.
         self._failing: set[str] = set()
-        #: By machine: how often it was started, and the earliest time at which it may be started
-        #: again.
-        self._starts: dict[str, tuple[int, float]] = {}
+        #: By machine: the pause after its next start, and the earliest time for that start.
+        self._starts: dict[str, tuple[float, float]] = {}
         #: By group: notified when a plan has changed its machines.
         self._planned = KeyedNotifier()
 
@@ -152,9 +151,8 @@ class NodeGroups:
             group = next(
                 (each for each in self._machine().node_groups() if each.name == name), None
             )
-            if group is None:
-                return
-            if self._must_act(group) or time.monotonic() >= list_s:
+            # Only `run` ends this loop: a removed group may exist again before the next plan.
+            if group is not None and (self._must_act(group) or time.monotonic() >= list_s):
                 begin_s = time.monotonic()
                 try:
                     problem = await self._reconcile(group)
@@ -195,11 +193,10 @@ class NodeGroups:
 
     def _may_start(self, name: str) -> bool:
         """Whether to start a machine now. Repeated starts of one machine back off."""
-        count, retry_at_s = self._starts.get(name, (0, 0.0))
+        pause_s, retry_at_s = self._starts.get(name, (_BACKOFF_S, 0.0))
         if time.monotonic() < retry_at_s:
             return False
-        delay_s = min(_BACKOFF_S * 2**count, _BACKOFF_S_MAX)
-        self._starts[name] = count + 1, time.monotonic() + delay_s
+        self._starts[name] = min(2 * pause_s, _BACKOFF_S_MAX), time.monotonic() + pause_s
         return True
 
     def _warn_of_data_loss(self, names: Iterable[str]) -> None:

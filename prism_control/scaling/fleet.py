@@ -115,9 +115,8 @@ class Fleet:
         self._volume_outlooks: dict[str, Diagnosis] = {}
         self._copies = machine.only_copies()
         self._instances = {row.name: row for row in machine.instances()}
-        self._running = Counter(
-            row.group for row in self._instances.values() if row.state in _RUNNING
-        )
+        #: The number of machines, by group and state.
+        self._counts = Counter((row.group, row.state) for row in self._instances.values())
         #: An empty node of each group whose nodes are known.
         self._empty_nodes = {
             group.name: view_of_group(group) for group in self.groups.values() if group.is_known
@@ -160,10 +159,9 @@ class Fleet:
     def set(self, row: InstanceRow, state: InstanceState, reason: str) -> None:
         """Change a machine, or add it."""
         known = self._instances.get(row.name)
-        if known is not None and known.state in _RUNNING:
-            self._running[row.group] -= 1
-        if state in _RUNNING:
-            self._running[row.group] += 1
+        if known is not None:
+            self._counts[row.group, known.state] -= 1
+        self._counts[row.group, state] += 1
         self._instances[row.name] = InstanceRow(row.name, row.group, state, row.create_ms)
         # An empty machine leaves and stops in the same decision; keep the first reason.
         before = self.changes.get(row.name)
@@ -176,6 +174,17 @@ class Fleet:
         return [
             row for row in self._instances.values() if row.group == group and row.state in states
         ]
+
+    def _count_running(self, group: NodeGroupRow) -> int:
+        return sum(self._counts[group.name, state] for state in _RUNNING)
+
+    def _can_reactivate(self, row: InstanceRow) -> bool:
+        """Return whether a machine is leaving, has a node, and the group's maximum lets it stay."""
+        return (
+            row.state is InstanceState.LEAVING
+            and row.name in self._views
+            and self._counts[row.group, InstanceState.WANTED] < self.groups[row.group].nodes_max
+        )
 
     def stop_empty(self) -> None:
         """Stop the machines that are leaving and empty, that never registered, or that are lost."""
@@ -224,10 +233,8 @@ class Fleet:
         if row.name not in self._views:
             if row.state is InstanceState.WANTED:
                 self.set(row, InstanceState.LEAVING, "the node does not answer, but it has data")
-        elif row.state is InstanceState.LEAVING:
-            wanted = self._members(row.group, InstanceState.WANTED)
-            if len(wanted) < self.groups[row.group].nodes_max:
-                self.set(row, InstanceState.WANTED, "it has the only copy of data")
+        elif self._can_reactivate(row):
+            self.set(row, InstanceState.WANTED, "it has the only copy of data")
 
     def _is_silent(self, row: InstanceRow) -> bool:
         node = self._machine.node(row.name)
@@ -334,13 +341,7 @@ class Fleet:
                 awaited.append(name)
                 count -= placed
         for row in list(self._instances.values()):
-            leaving = self._views.get(row.name)
-            if leaving is None or row.state is not InstanceState.LEAVING:
-                continue
-            if self._has_only_copies(row):
-                # The group is too large; otherwise this machine would have been reactivated.
-                continue
-            if placed := _fill(leaving, shape, count):
+            if self._can_reactivate(row) and (placed := _fill(self._views[row.name], shape, count)):
                 self.set(row, InstanceState.WANTED, "sandboxes wait")
                 awaited.append(row.name)
                 count -= placed
@@ -360,10 +361,8 @@ class Fleet:
     def _explain_gang_shortage(self, shape: Shape, count: int) -> str | None:
         """Return why a gang that starts together cannot get room; None if all members get room."""
         views = [view for _, view in self._active()]
-        for row in self._instances.values():
-            is_free = row.state is InstanceState.LEAVING and not self._has_only_copies(row)
-            if is_free and row.name in self._views:
-                views.append(self._views[row.name])
+        leaving = filter(self._can_reactivate, self._instances.values())
+        views += (self._views[row.name] for row in leaving)
         missing = without_cost = count - sum(_room(view, shape) for view in views)
         cost = self._cost
         too_costly = []
@@ -371,7 +370,7 @@ class Fleet:
             if not group.is_known:
                 # The group's first machine will show what its nodes can run.
                 return None
-            more = allowed = max(0, group.nodes_max - self._running[group.name])
+            more = allowed = max(0, group.nodes_max - self._count_running(group))
             if group.price and self._cost_max:
                 more = min(more, max(0, self._cost_max - cost) // group.price)
             cost += more * group.price
@@ -422,7 +421,7 @@ class Fleet:
 
     def _limit(self, group: NodeGroupRow) -> str | None:
         """Return why a group cannot have another machine; None means that it can."""
-        if self._running[group.name] >= group.nodes_max:
+        if self._count_running(group) >= group.nodes_max:
             most = group.nodes_max
             return f"it has all its {most} nodes" if most else "it must not have nodes"
         if group.price and self._cost_max and self._cost + group.price > self._cost_max:

@@ -9,7 +9,8 @@ A provider is a program with three commands. It gets a JSON object on standard i
   the machine no longer runs, and `stop` must remove its remains. A line that begins with `!` says
   why a machine cannot start. Operators see the first one.
 - `start` starts machines with these names. It does nothing for one that exists already. With TLS,
-  `tls` has the texts `ca`, `cert` and `key` for each name. They are valid for an hour.
+  `tls` has the texts `ca`, `cert` and `key` for each name. They are valid for an hour, or for the
+  group's start timeout if that is longer.
 - `stop` removes machines. It does nothing for one that does not exist.
 
 If the program fails, the end of its standard error is shown to operators.
@@ -115,9 +116,12 @@ class Providers:
             "names": names,
         }
         if command == "start" and self._authority is not None:
-            given["tls"] = {
-                name: self._authority.new_certificate(name, group.start_ms) for name in names
-            }
+            certificates: dict[str, dict[str, str]] = {}
+            for name in names:
+                certificates[name] = self._authority.new_certificate(name, group.start_ms)
+                # A thousand certificates take almost as long as the election timeout of Raft.
+                await asyncio.sleep(0)
+            given["tls"] = certificates
         transport, process = await asyncio.get_running_loop().subprocess_exec(
             _Process, *self._program(group.provider), command, start_new_session=True
         )

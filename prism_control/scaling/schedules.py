@@ -16,9 +16,10 @@ from prism_contract.numerals import parse_integer
 _DAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _NAMED_DAYS: Final = {"weekdays": "mon-fri", "weekends": "sat-sun", "daily": "mon-sun"}
 _DAY: Final = f"(?:{'|'.join(_DAYS)})"
+_DAY_RANGE: Final = f"{_DAY}(?:-{_DAY})?"
 _TIME: Final = r"[0-9]{1,2}(?::[0-9][0-9])?"
 _SCHEDULE: Final = re.compile(
-    rf"(?P<days>{'|'.join(_NAMED_DAYS)}|{_DAY}(?:[-,]{_DAY})*) "
+    rf"(?P<days>{'|'.join(_NAMED_DAYS)}|{_DAY_RANGE}(?:,{_DAY_RANGE})*) "
     rf"(?P<begin>{_TIME})-(?P<end>{_TIME})"
     r"(?: (?P<zone>[A-Za-z][\w+/-]{0,63}))? min (?P<minimum>[0-9]{1,4})"
 )
@@ -99,7 +100,7 @@ def _parse_days(text: str) -> frozenset[int]:
     for part in _NAMED_DAYS.get(text, text).split(","):
         first, _, last = part.partition("-")
         begin = _DAYS.index(first)
-        end = _DAYS.index(last[:3] or first)
+        end = _DAYS.index(last or first)
         days.update((begin + each) % 7 for each in range((end - begin) % 7 + 1))
     return frozenset(days)
 

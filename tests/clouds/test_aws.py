@@ -59,6 +59,14 @@ def test_machines_start_once_and_are_listed_until_they_are_stopped(ec2: Any) -> 
     assert len({each["ClientToken"] for each in machines(ec2, "cpu-3")}) == 2
 
 
+def test_a_machine_that_is_switched_off_is_listed_until_it_is_removed(ec2: Any) -> None:
+    succeed("start", "off-1", group="off")
+    ec2.stop_instances(InstanceIds=[machines(ec2, "off-1")[0]["InstanceId"]])
+    assert succeed("list", group="off") == ["off-1"]
+    succeed("stop", "off-1", group="off")
+    assert succeed("list", group="off") == []
+
+
 def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: Any) -> None:
     network = ec2.describe_subnets()["Subnets"][0]
     groups = ec2.describe_security_groups()["SecurityGroups"]

@@ -74,7 +74,8 @@ def _tags(given: dict[str, Any]) -> dict[str, str]:
 
 
 def _list(ec2: Any, given: dict[str, Any]) -> None:
-    machines = [each for each in _machines(ec2, given) if each.state in ("pending", "running")]
+    # A stopped machine is listed, because its disk costs money: the cluster will remove it.
+    machines = [each for each in _machines(ec2, given) if each.state not in _ENDED]
     ending = set()
     if any(each.is_spot for each in machines):
         # AWS marks a machine two minutes before it reclaims the machine.

@@ -124,3 +124,21 @@ async def test_a_provider_starts_a_machine_as_soon_as_the_plan_is_committed(
 def test_a_missing_group_is_neither_changed_nor_removed() -> None:
     for command in (PutNodeGroup(GROUP, is_new=False), RemoveNodeGroup(GROUP.name)):
         assert Driver().run_one(command).kind is RefusalKind.NOT_FOUND
+
+
+async def test_a_group_that_is_removed_and_created_between_two_plans_gets_machines() -> None:
+    state = Driver()
+    state.run(PutNodeGroup(GROUP, is_new=True))
+    commands: list[ChangeInstances] = []
+
+    async def submit(command: ChangeInstances, _: int) -> None:
+        commands.append(command)
+        if len(commands) > 2:
+            state.run(command)
+        elif len(commands) == 2:
+            state.run(RemoveNodeGroup(GROUP.name))
+            for _ in range(10):
+                await asyncio.sleep(0)
+            state.run(PutNodeGroup(GROUP, is_new=True))
+
+    (await lead(AsyncMock(side_effect=submit), state=state)).start.assert_awaited_once()

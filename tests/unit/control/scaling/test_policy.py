@@ -396,3 +396,17 @@ def test_nobody_waits_for_machines_that_do_not_come():
     assert fleet.plan(MINUTE) == {}
     assert fleet.plan(MINUTE) == {("good", WANTED): 1}
     assert fleet.plan(9 * MINUTE)["cheap", STOPPING] == 1
+
+
+@pytest.mark.parametrize("nodes_max", [0, 1])
+def test_waiting_sandboxes_do_not_bring_back_nodes_above_the_maximum(nodes_max):
+    fleet = Fleet(group())
+    fleet.grow_for("s0", "s1", "s2", "s3")
+    fleet.run(PutNodeGroup(group(nodes_max=nodes_max), is_new=False))
+    assert fleet.plan(1000) == {("cpu", LEAVING): 2 - nodes_max}
+    machine = fleet.driver.machine
+    leaving = next(row for row in machine.instances() if row.state is LEAVING)
+    fleet.end(next(iter(machine.sandboxes_on(f"id-{leaving.name}"))).id)
+    fleet.run(create("new"))
+    assert fleet.plan(1000) == {}
+    assert "the node group cpu cannot grow" in fleet.driver.sandbox("new").message

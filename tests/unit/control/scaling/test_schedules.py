@@ -52,3 +52,8 @@ def test_a_time_zone_includes_its_summer_time_and_an_unknown_one_is_ignored():
 def test_a_wrong_schedule_is_refused(time):
     with pytest.raises(InvalidArgumentError, match=r"^schedules: "):
         parse_schedule(f"daily {time} min 1")
+
+
+def test_a_range_of_days_has_only_two_ends():
+    with pytest.raises(InvalidArgumentError, match="is not like"):
+        parse_schedule("mon-wed-fri 8-20 min 1")
