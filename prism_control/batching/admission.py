@@ -70,7 +70,7 @@ class AdmissionControl:
         #: Cost of the work that has begun in this iteration, plus the excess of earlier iterations.
         #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
         self._spent = 0
-        #: Loop time at which the queue of creates was last empty.
+        #: Loop time at which the queue of creates and deletes was last empty.
         self._empty_s = 0.0
         #: The loop time at which the last refused call should be retried.
         self._retry_s = 0.0
@@ -86,8 +86,6 @@ class AdmissionControl:
             OverloadedError: More creates arrive than this control node can serve.
         """
         now_s = asyncio.get_running_loop().time()
-        if not self._clients:
-            self._empty_s = now_s
         cost = _CALL_COST + count * _CREATE_COST
         if not await self._wait(self._clients, cost, project, client, now_s + _WAIT_MAX_S):
             raise self._refusal()
@@ -114,6 +112,8 @@ class AdmissionControl:
         late_s: float = math.inf,
     ) -> bool:
         loop = asyncio.get_running_loop()
+        if not self._clients:
+            self._empty_s = loop.time()
         if not self._spent:
             loop.call_soon(self._next_turn)
         if self._spent < _TURN_COST:

@@ -86,7 +86,7 @@ class QuotaQueue:
 
         Raises:
             QuotaExceededError: There was no room until the deadline, or the sandbox needs more than
-                the whole quota.
+                the whole quota, or the cluster has no room for its history.
             QueueFullError: Too many creates of the project wait.
             NotLeaderError: Another member leads now.
         """
@@ -116,6 +116,8 @@ class QuotaQueue:
                 except QuotaExceededError as error:
                     if error.reason != QuotaExceededError.reason:
                         raise  # too many creates per second: the client tries again later
+                    if error.field:
+                        raise  # a limit of the cluster, such as for histories: `_wait` ignores it
                 finally:
                     project.proposed.remove(spec)
                     if project.waiting:

@@ -49,8 +49,9 @@ class _TokenBucket:
             self.creates -= count
             return 0.0
         # Refused requests come back one after the other, not all at once.
-        self.next_retry_s = max(self.next_retry_s, now_s) + 1 / per_second
-        return min(self.next_retry_s - now_s, _RETRY_MAX_S)
+        retry_after_s = min(max(self.next_retry_s - now_s, 0) + 1 / per_second, _RETRY_MAX_S)
+        self.next_retry_s = now_s + retry_after_s
+        return retry_after_s
 
 
 class CreateRates:

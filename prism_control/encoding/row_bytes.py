@@ -14,7 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits
 from prism_control.encoding.rows import sandbox_proto, spec_proto, timestamp
-from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.model import SAVING_STATES, SandboxRow, SandboxState
 from prism_control.state.specs import Spec
 
 #: Size of the cache for encoded specs. Each takes at most 100 KiB.
@@ -130,6 +130,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
             or row.placement
             or row.preemption
             or row.saved is not None
+            or row.state in SAVING_STATES
             or row.recovery is not None
             # Never true for ids and names of the current release.
             or len(id_and_name) > _LENGTH_MAX

@@ -175,3 +175,15 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
         assert max(waits_s) < 1
     assert min(retries_s) > start_s + 5.4
     assert len(set(retries_s)) == len(retries_s), "they come back one after the other"
+
+
+async def test_a_burst_that_begins_with_deletes_waits_without_refusals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    admission = AdmissionControl()
+    clock = Clock(monkeypatch)
+    calls = start(admission.admit_deletes(1000, "", "a") for _ in range(5))
+    calls += start(admission.admit_creates(1, "", "a") for _ in range(100))
+    await asyncio.sleep(0)
+    clock.now_s += 1
+    await asyncio.gather(*calls)

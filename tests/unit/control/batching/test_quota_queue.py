@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from prism_contract.errors import NotLeaderError, QueueFullError, QuotaExceededError
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.state import commands as c
+from prism_control.state.catalogue import Catalogue
 from prism_control.state.projects import CreateProject, Quota
 from prism_control.state.results import Ok, Refused
 from prism_daemon_base.notifier import Notifier
@@ -147,4 +148,22 @@ async def test_waiting_creates_are_limited_and_leave_a_member_that_leads_no_more
     bench.leads = False
     bench.changed.notify()
     assert [type(error) for error in await waiting] == [NotLeaderError] * 5000 + [QueueFullError]
+    assert len(bench.queue) == 0
+
+
+async def test_a_create_is_not_repeated_if_the_cluster_has_no_room_for_its_history(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Catalogue, "has_room", lambda *_: False)
+    bench = Bench(Quota(sandboxes=1))
+    command = create("a", project="p", history_ms=60_000)
+    entries = len(bench.driver.log)
+
+    async def submit() -> None:
+        assert len(bench.driver.log) == entries, "it was proposed again"
+        raise bench.driver.run_one(command).error()
+
+    deadline_s = asyncio.get_running_loop().time() + 60
+    with pytest.raises(QuotaExceededError, match="which a history needs"):
+        await bench.queue.run("p", command.spec, deadline_s, submit)
     assert len(bench.queue) == 0

@@ -64,3 +64,17 @@ def test_a_gang_counts_with_all_members_and_a_pause_earns_one_second() -> None:
         with pytest.raises(QuotaExceededError) as caught:
             rates.check(create(project="p"))
         assert caught.value.retry_after_s == pytest.approx(1 / 3)
+
+
+def test_retry_hints_are_short_again_soon_after_many_refusals() -> None:
+    driver = Driver()
+    now_s = [0.0]
+    driver.run(CreateProject("", "p", Quota(creates_per_second=1), 1))
+    rates = CreateRates(lambda: driver.machine, lambda: now_s[0])
+    command = create(project="p")
+    for now_s[0], refusals, last_hint_s in ((0.0, 200, 30), (60.0, 1, 1)):
+        rates.check(command)
+        for _ in range(refusals):
+            with pytest.raises(QuotaExceededError) as caught:
+                rates.check(command)
+        assert caught.value.retry_after_s == pytest.approx(last_hint_s)

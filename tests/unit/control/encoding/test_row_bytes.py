@@ -2,6 +2,7 @@
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_control.encoding.row_bytes import WatchEventCache, encode_results, encode_rows
@@ -148,3 +149,10 @@ def test_the_cache_of_events_is_limited_in_bytes() -> None:
     for number in range(1, 100):
         list(cache.encode([row_of(number, "x" * 10_000)]))
     assert items_in(cache) <= 10
+
+
+def test_a_list_says_that_a_sandbox_is_saving_its_memory() -> None:
+    for state in SandboxState:
+        row = replace(row_of(1), state=state, memory_format="x86")
+        listed = sandbox_pb2.ListSandboxesResponse.FromString(encode_rows([row], _UNLIMITED)[0])
+        assert list(listed.sandboxes) == [sandbox_proto(row)]
