@@ -312,8 +312,10 @@ class SupervisorClient:
     async def answers(self, timeout_s: float) -> bool:
         """Return whether the supervisor responds to a request within this time.
 
+        The result is also True if the connection is closed, or closes during the wait.
+
         Raises:
-            SandboxGoneError: The connection is closed.
+            SandboxGoneError: The connection breaks when the request is sent.
         """
         if self._socket is None:
             return True

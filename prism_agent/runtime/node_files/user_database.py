@@ -34,7 +34,7 @@ _PASSWD: Final = re.compile(
 _GROUP: Final = re.compile(r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([^:\n\0]*)$", re.M)
 #: Matches the beginning of a line of either file, even if its ids are too large.
 _ANY_IDS: Final = re.compile(r"^([^:\n]+):([^:\n]*):([0-9]+):([0-9]*)", re.M)
-#: The supervisor sets at most this number of supplementary groups.
+#: The supervisor must have space for these groups, and for those of the request and of devices.
 _GROUPS_MAX: Final = 64
 #: The highest id of a user or group in a sandbox. A larger one is refused.
 _ID_MAX: Final = 65_535

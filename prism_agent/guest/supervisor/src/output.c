@@ -174,6 +174,9 @@ void check_drained(struct exec *exec)
     /* Background processes may still write. That output is kept for the logs; no client waits for
      * it. */
     exec->window = -1;
+    /* A full window may have paused the pipes, before their end was read. */
+    set_output_watched(exec, 0, true);
+    set_output_watched(exec, 1, true);
     exec->update_due = true;
     write_header(exec);
     /* The program of this terminal has ended. Closing the master sends a hangup to its background

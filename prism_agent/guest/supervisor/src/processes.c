@@ -23,6 +23,9 @@
 
 /* Time until SIGHUP is sent again, if processes remain in the sessions of terminals. */
 #define HANG_UP_NS 500000000
+/* More than the output that a terminal can hold. gVisor's holds the most: 132 KiB, in which each
+ * newline becomes two bytes. */
+#define TERMINAL_BYTES_MAX (512 * 1024)
 
 /* Return the session id of a process from /proc/PID/stat, or -1 if the process is gone. */
 static pid_t session_of(const char *pid)
@@ -221,8 +224,8 @@ static void record_exit(struct exec *exec, int status)
         int pending = 0;
         if (exec->terminal) {
             /* FIONREAD may not count output that is still inside the terminal: read until it is
-             * empty. */
-            exec->pipes[stream].pending = exec->pipes[stream].fd >= 0 ? INT64_MAX : 0;
+             * empty. The limit is needed if a background process keeps filling it. */
+            exec->pipes[stream].pending = exec->pipes[stream].fd >= 0 ? TERMINAL_BYTES_MAX : 0;
             continue;
         }
         if (exec->pipes[stream].fd >= 0 && ioctl(exec->pipes[stream].fd, FIONREAD, &pending) == 0)

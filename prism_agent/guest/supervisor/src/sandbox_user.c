@@ -5,7 +5,8 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-#define GROUPS_MAX 64
+/* Enough for the primary group, 64 groups of /etc/group, 32 of the request, and those of devices. */
+#define GROUPS_MAX 1024
 
 int become_sandbox_user(const char *user)
 {

@@ -9,9 +9,8 @@
  *   NUMBER.in      a FIFO for its stdin
  *   NUMBER.port    a listening socket of the agent, for a connection to a port (forward.c)
  *
- * The supervisor unlinks the files of an exec as soon as it has opened them. It runs as root in its
- * sandbox, and the directory belongs to root. Code in the sandbox runs as another user, so it
- * cannot access the supervisor or the directory. */
+ * The supervisor unlinks the files of an exec as soon as it has opened them. Code in the sandbox
+ * can run as the same root as the supervisor, so the directory is hidden from it (gvisor.h). */
 #ifndef PRISM_SHARED_DIRECTORY_H
 #define PRISM_SHARED_DIRECTORY_H
 

@@ -8,6 +8,9 @@
  *   prism-supervisor -q -- NAME                                            in QEMU (vm/modules.h)
  *   prism-supervisor wait SOCKET FIRST_ID                                  on the host (wait.h)
  *   prism-supervisor kill PID_NAMESPACE                                    on the host (kill.h)
+ *   prism-supervisor root …                                                on the host (user_namespace.h)
+ *   prism-supervisor scan [OPTION]                                         on the host (scan.h)
+ *   prism-supervisor read DESCRIPTOR                                       on the host (plain_files.h)
  *
  * The supervisor starts execs, copies their output into ring files, reaps processes, and reports to
  * the agent. It keeps running when the agent ends. The next agent finds the listening socket by its
@@ -221,6 +224,9 @@ static bool prepare(void)
     sigset_t handled;
     if (prctl(PR_SET_DUMPABLE, 0) != 0)
         return false;
+    /* Programs would inherit the signals that the agent ignores, such as SIGHUP under nohup. */
+    for (int number = 1; number < NSIG; number++)
+        signal(number, SIG_DFL);
     /* Block only these two signals. The kernel discards signals that PID 1 does not handle, but it
      * queues blocked signals, so code in the sandbox could fill the signal queue of its user. For
      * these two signals, the kernel queues only one instance each. */

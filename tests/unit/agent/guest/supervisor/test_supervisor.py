@@ -177,3 +177,60 @@ async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exi
     supervised.client.send(Message(Request.TERMINATE))
     await asyncio.to_thread(supervised.process.wait, 20)
     assert ring.header().sequence == 100_001
+
+
+async def test_exec_with_a_terminal_ends_although_a_background_process_keeps_writing(
+    supervised: Supervised,
+) -> None:
+    flood = "trap '' HUP; cat /dev/zero & exec sleep 60"
+    ring = supervised.start(1, ["sh", "-c", flood], protocol.exec_terminal(24, 80))
+    await until(lambda: ring.header().head >= RING_BYTES - protocol.RECORD_BYTES)
+    supervised.client.send(Message(Request.SIGNAL, 1, signal.SIGTERM, 1))
+    # Allow one read at a time, so that the writer can usually refill the terminal.
+    while (header := ring.header()).state < State.DRAINED:
+        assert header.sequence < 4 * RING_BYTES
+        supervised.changed.clear()
+        supervised.client.send(
+            Message(Request.WINDOW, 1, header.head + protocol.RECORD_BYTES + 4095)
+        )
+        supervised.client.send(Message(Request.WAIT, 1, header.head))
+        await asyncio.wait_for(supervised.changed.wait(), 60)
+
+
+async def test_programs_do_not_inherit_ignored_signals(tmp_path: Path, program: Path) -> None:
+    """An agent ignores SIGHUP under nohup, and SIGINT as a background job of a script."""
+    handler = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        running = Supervised(tmp_path, program)
+    finally:
+        signal.signal(signal.SIGHUP, handler)
+    try:
+        await running.client.connect(running.socket_path)
+        header, _ = await running.run(1, ["sh", "-c", "kill -HUP $$"])
+    finally:
+        running.end()
+    assert header.signal == signal.SIGHUP
+
+
+async def test_pipes_that_end_at_a_full_window_are_reported_as_closed(
+    supervised: Supervised,
+) -> None:
+    ring = supervised.start(1, ["sh", "-c", "head -c 200000 /dev/zero; exec sleep 60"])
+    await until(lambda: ring.header().sequence == 200_000)
+    supervised.client.send(Message(Request.WINDOW, 1, ring.header().head))
+    supervised.client.send(Message(Request.SIGNAL, 1, signal.SIGKILL))
+    await until(lambda: any(each.b == State.DRAINED for each in supervised.events))
+
+
+async def test_program_gets_the_groups_of_both_its_user_and_its_request(
+    tmp_path: Path, supervised: Supervised
+) -> None:
+    needs.root.check()
+    groups = " ".join(map(str, range(1000, 1000 + 1 + 32 + 64)))
+    ring = supervised.rings[1] = Ring.create(tmp_path / "1.ring", RING_BYTES)
+    spec = os.memfd_create("spec")
+    os.write(spec, protocol.encode_spec("/", ["id", "-G"], {}, f"1000 1000 {groups}"))
+    supervised.client.send(Message(Request.EXEC, 1, 0, protocol.EXEC_USER), [spec, ring.fileno()])
+    os.close(spec)
+    await supervised.wait(1, State.DRAINED)
+    assert output_of(ring).decode().strip() == groups
