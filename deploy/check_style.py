@@ -1,8 +1,8 @@
 """Checks that each statement does one thing: `python deploy/check_style.py [FILE ...]`.
 
-ruff has no rules for `a, b = x, y`, for `assert (a, b) == (x, y)` and for `fmt: skip`. Its rule
-PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14, and threads
-that outlive their caller.
+ruff has no stable rules for `a, b = x, y`, `a = a + 1`, `assert (a, b) == (x, y)` and `fmt: skip`.
+Its rule PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14, and
+threads that outlive their caller.
 """
 
 import ast
@@ -85,6 +85,14 @@ def _compares_tuples(node: ast.AST) -> bool:
     return False
 
 
+def _repeats_target(node: ast.AST) -> bool:
+    """Return whether a statement is like `count = count + 1`."""
+    match node:
+        case ast.Assign([target], ast.BinOp(left, ast.Add() | ast.Sub())):
+            return ast.unparse(left) == ast.unparse(target)
+    return False
+
+
 def _is_table(node: ast.AST | None) -> bool:
     match node:
         case ast.Tuple(elts=rows) | ast.List(elts=rows) | ast.Set(elts=rows):
@@ -145,6 +153,8 @@ def problems(source: str) -> Iterator[tuple[int, str]]:
             yield node.lineno, "write one assignment on each line"
         if _compares_tuples(node):
             yield node.lineno, "check one thing in each assertion"
+        if _repeats_target(node):
+            yield node.lineno, "write += or -="
         if isinstance(node, ast.ClassDef) and evaluates_annotations:
             for number in _hidden_annotations(node):
                 yield number, f"a method hides a name in this annotation: add `{_POSTPONE}`"

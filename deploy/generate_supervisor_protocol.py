@@ -91,7 +91,7 @@ def _fields(name: str, body: str) -> list[Field]:
         if offset % size:
             raise ValueError(f"protocol.h: struct {name} has padding before {field_name}")
         fields.append(Field(field_name, c_type, offset))
-        offset = offset + size
+        offset += size
         largest = max(largest, size)
     if offset % largest:
         raise ValueError(f"protocol.h: struct {name} has padding at its end")

@@ -300,7 +300,7 @@ class ConnectionLogs:
             await run_in_thread(partial(write_atomically, path, data, durable=False))
         except OSError as error:
             log.is_changed = True
-            log.next_save_s = log.next_save_s + 10 * _SAVE_INTERVAL_S
+            log.next_save_s += 10 * _SAVE_INTERVAL_S
             logger.warning(
                 "cannot save the log of connections",
                 extra={"sandbox": sandbox_id, "error": error.strerror},

@@ -212,4 +212,4 @@ def _write(file: int, data: bytes, offset: int) -> None:
     while view:
         written = os.pwrite(file, view, offset)
         view = view[written:]
-        offset = offset + written
+        offset += written

@@ -46,7 +46,7 @@ class NewFile(ABC):
             size = self._extents[self._extent + 1]
             if self._extent_written_bytes == size:
                 checkpoint()
-                self._extent = self._extent + 2
+                self._extent += 2
                 self._extent_written_bytes = 0
                 continue
             written = self._write_at(

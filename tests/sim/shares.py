@@ -105,7 +105,7 @@ class SharedCluster:
     def _create(self, team: Team, count: int) -> None:
         spec = Spec("host", *_amounts(team.need)[:3], 128)
         first = self._created
-        self._created = self._created + count
+        self._created += count
         names = (f"{team.name}-{number}" for number in range(first, self._created))
         self._apply(*(c.CreateSandbox("", b"", name, name, spec, team.name) for name in names))
 

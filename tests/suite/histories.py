@@ -32,10 +32,10 @@ def examine(prism: Prism, job: Path) -> Histories:
         for listed in prism.histories.list(labels={"harbor-trial": trial.name}):
             found = prism.history(listed.sandbox_id)
             history = prism.histories.get(listed.sandbox_id)  # it waits for the last steps
-            count = count + 1
-            steps = steps + len(found)
-            gaps = gaps + history.gaps
-            size_bytes = size_bytes + history.size_bytes
+            count += 1
+            steps += len(found)
+            gaps += history.gaps
+            size_bytes += history.size_bytes
             last_steps.append(found[-1])
         if problem := _check(trial, last_steps):
             problems.append(f"{trial.name} {problem}")

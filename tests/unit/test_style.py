@@ -14,6 +14,7 @@ from deploy.check_style import bare_thread_calls, problems
         "A, B = range(2)",
         "_A, _B = (1 << it for it in range(2))",
         "assert (a, b) == (1, 2)",
+        "self.count = self.count + 1",
         "call(1, 2)  # fmt: skip",
         "PAIR = (1, 2)  # fmt: skip",
         "# fmt: off",

@@ -170,8 +170,8 @@ class Index:
             offset = start - (self._ends[number - 1] if number else 0)
             part_bytes = min(end, self._ends[number]) - start
             yield number, offset, part_bytes
-            number = number + 1
-            start = start + part_bytes
+            number += 1
+            start += part_bytes
 
     def on_device(self, start: int, size: int) -> Iterator[tuple[int, int, int, int]]:
         """Yield (offset in range, chunk number, offset in chunk, size) for a device range."""

@@ -215,8 +215,8 @@ class Collector:
                 self._records.delete(kind, name)
                 if kind in self._kinds:
                     self._kinds[kind].on_evicted(name)
-                size_bytes = size_bytes - record.cached_bytes
-                count = count + 1
+                size_bytes -= record.cached_bytes
+                count += 1
         return count > 0
 
     async def _evict_chunks(self) -> bool:

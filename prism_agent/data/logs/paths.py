@@ -123,7 +123,7 @@ def _cover(item: bytes, paths: list[bytes], room: int) -> list[bytes]:
         if child.endswith(b"/") and children.pop(child[:-1], None) is not None:
             spare += _cost(child[:-1])
         children[child] = below
-        spare = spare - _cost(child)
+        spare -= _cost(child)
         if spare < 0:
             return [top if top and _cost(top) <= room else item]
     items = list[bytes]()

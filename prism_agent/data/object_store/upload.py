@@ -157,5 +157,5 @@ class _Packs:
 
     def _send_pack(self) -> None:
         self.send(str(self._number), bytes(self._data))
-        self._number = self._number + 1
+        self._number += 1
         self._data = bytearray()

@@ -167,10 +167,10 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
             dropped = len(name)
             if data[7] == 4:  # the path begins like the one before it
                 dropped = data[start]
-                start = start + 1
+                start += 1
                 if dropped > 127:
                     dropped = (dropped - 127 << 7) + data[start]
-                    start = start + 1
+                    start += 1
             end = data.index(0, start)
             name = name[: len(name) - dropped] + data[start:end]
             if not 0 < len(name) == flags & 0xFFF:

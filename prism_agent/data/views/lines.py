@@ -104,11 +104,11 @@ def _trimmed(old: _Lines, new: _Lines, part: _Edit) -> _Edit:
     """Return a part without the equal lines at its ends."""
     x, old_end, y, new_end = part
     while x < old_end and y < new_end and old[x] == new[y]:
-        x = x + 1
-        y = y + 1
+        x += 1
+        y += 1
     while x < old_end and y < new_end and old[old_end - 1] == new[new_end - 1]:
-        old_end = old_end - 1
-        new_end = new_end - 1
+        old_end -= 1
+        new_end -= 1
     return _Edit(x, old_end, y, new_end)
 
 
@@ -154,8 +154,8 @@ class _Search:
                 x = start = _step(rows[-1], edits, number)[0]
                 y = x + edits - 2 * number
                 while x < len(old) and y < len(new) and old[x] == new[y]:
-                    x = x + 1
-                    y = y + 1
+                    x += 1
+                    y += 1
                 row.append(x)
                 if x >= len(old) and y >= len(new):
                     return _backtrack([*rows, row], number)

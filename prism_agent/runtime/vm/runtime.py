@@ -353,7 +353,7 @@ class VmRuntime(CgroupRuntime):
     def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
         """Create a disk or grow its file, and return its size. The guest grows the file system."""
         path = disks.writable_disk
-        size_bytes = size_bytes - size_bytes % BLOCK_BYTES
+        size_bytes -= size_bytes % BLOCK_BYTES
         if not (path.exists() or disks.image.saved):
             self._disks.create(path, size_bytes)
         if not path.is_file() or not is_guest_disk(path):

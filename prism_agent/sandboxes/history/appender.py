@@ -155,7 +155,7 @@ class StepAppender:
                 _append(log, stream, step, record, flags | self._origin_flag(step), each.call)
                 self._note_change(step, record)
                 self.files_number = self.files_number if gap else step.number
-                done = done + 1
+                done += 1
         except OSError as error:
             self.keep(steps[done:], gap := f"it could not be stored: {error.strerror or error}")
         return gap or (CUT if changes.is_cut else None)

@@ -588,7 +588,7 @@ class Recorder:
             return 0
         self.has_ended = step.kind == pb.STEP_KIND_END
         step.number = self.next_number
-        self.next_number = self.next_number + 1
+        self.next_number += 1
         self._unread.append(PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if self._head and (start := self._head.start) and step.number >= start.number:
             self._unread[-1].restored_epoch = start.restored_epoch

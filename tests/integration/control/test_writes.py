@@ -55,7 +55,7 @@ def test_batch_is_created_once_listed_in_pages_and_deleted_without_nodes(three: 
         token = ""
         while token or not listed:
             page = node.call("ListSandboxes", page_size=2, label_selector=label, page_token=token)
-            listed = listed + [row.id for row in page.sandboxes]
+            listed += [row.id for row in page.sandboxes]
             token = page.next_page_token
         assert listed == created == [each.sandbox.id for each in results]
     deletes = [{"sandbox": each, "wait": True} for each in created]

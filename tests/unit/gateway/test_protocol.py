@@ -26,7 +26,7 @@ async def repeat(scope: Any, receive: Any, send: Any) -> None:
     more = True
     while more:
         part = await receive()
-        body = body + part["body"]
+        body += part["body"]
         more = part["more_body"]
     names = b",".join(name for name, _ in scope["headers"])
     await send(START)

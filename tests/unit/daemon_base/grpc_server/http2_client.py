@@ -36,7 +36,7 @@ def text(value: bytes) -> bytes:
     if size < 127:
         return bytes([size]) + value
     parts = bytearray([127])
-    size = size - 127
+    size -= 127
     while size >= 128:
         parts.append(size % 128 + 128)
         size //= 128

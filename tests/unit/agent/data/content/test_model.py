@@ -71,7 +71,7 @@ class Node(Kind):
             if random.random() < self.error_rate:
                 raise OSError(errno.ENOSPC, "full")
             released = write(*arguments)
-            self.writes = self.writes + 1
+            self.writes += 1
             block()
             return released
 
@@ -114,7 +114,7 @@ class Node(Kind):
         self.database.close()
         if self.random.random() < 0.4:
             return  # only the agent was killed
-        self.boot = self.boot + 1
+        self.boot += 1
         self.sandboxes = {}
         for blob_id in self.store.chunks.ids() - self.synced:
             self.store.chunks.remove(self.store.chunks.discard(blob_id))
