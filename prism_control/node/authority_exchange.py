@@ -149,13 +149,17 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
                 )
         except grpc.aio.AioRpcError as error:
             return self._explain(address, from_rpc_error(error))
-        if self._settings.join_secret and not hmac.compare_digest(
+        if not answer.authority:
+            return None
+        # With a join token, its fingerprint has authenticated the server, which sends no MAC.
+        uses_secret = self._settings.join_secret and not self._settings.join_token
+        if uses_secret and not hmac.compare_digest(
             answer.secret_mac, self._mac("answer", theirs, mine)
         ):
             return f"{address} does not have the same --join-secret"
         # Another answer may have come meanwhile.
         is_better = answer.is_final or (self._is_founder and theirs < tls.fingerprint())
-        if answer.authority and is_better and not self._is_final:
+        if is_better and not self._is_final:
             try:
                 self._own.adopt(answer.authority, is_final=answer.is_final)
             except (OSError, ValueError, TypeError) as error:

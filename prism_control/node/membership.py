@@ -93,7 +93,9 @@ class Membership:
                     f"address {member.raft_address} belongs to control node {known.name!r}; if its "
                     f"disk was lost, remove it first: prismctl control-node rm {known.name}"
                 )
-        if len(members) >= VOTERS_MAX:
+        # A known member has changed its addresses.
+        exists = member.id in members
+        if not exists and len(members) >= VOTERS_MAX:
             raise WrongStateError(
                 f"a cluster has at most {VOTERS_MAX} control nodes; remove one first"
             )
@@ -104,8 +106,6 @@ class Membership:
                 f"version {used_version}: start it with a newer release of prismd",
                 reason="VERSION_MISMATCH",
             )
-        # A known member has changed its addresses.
-        exists = member.id in members
         change = ConfigurationChange(update=(member,)) if exists else ConfigurationChange((member,))
         await self._run_change(lambda: self._driver.change_members(change))
         logger.info("member %s at %s has joined", member.name, member.raft_address)
@@ -268,6 +268,7 @@ def common_version(core: Core) -> int:
 def most_up_to_date_voter(core: Core) -> Member | None:
     """Return the voter, other than this leader, that has the most log entries.
 
+    Voters that respond come first: without new writes, a voter that is down has all entries too.
     None if this member is not the leader, or if there is no other voter.
     """
     if core.replication is None:
@@ -278,4 +279,9 @@ def most_up_to_date_voter(core: Core) -> Member | None:
         for member in core.configuration.members
         if member.id != core.config.id and member.id in core.configuration.voters
     ]
-    return max(voters, key=lambda member: (progress[member.id].match, member.id), default=None)
+
+    def rank(member: Member) -> tuple[bool, int, MemberId]:
+        known = progress[member.id]
+        return known.ticks_since_contact <= core.config.election_ticks, known.match, member.id
+
+    return max(voters, key=rank, default=None)

@@ -48,9 +48,8 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
                 cipher, [each for each in stored if not cipher.can_decrypt(each.value)]
             )
             due = [each for each in stored if cipher.needs_reencryption(each.value, key_id)]
-            if not due:
-                finished = key_id
-            elif count := await _reencrypt(cipher, due, batcher):
+            finished = None if due else key_id
+            if count := await _reencrypt(cipher, due, batcher):
                 logger.info("encrypted %d secrets and passwords with key %s", count, key_id)
         await asyncio.sleep(_INTERVAL_S)
 
@@ -85,9 +84,9 @@ async def _reencrypt(cipher: SecretCipher, due: list[_Stored], batcher: Batcher)
             count += 1
         except WrongStateError as error:
             # A corrupt secret must not block the other secrets.
-            logger.warning("%s is not encrypted again: %s", each.name, error)
+            logger.warning("%s is not encrypted again: %s", _describe(each), error)
         except PrismError as error:
-            logger.warning("%s is not encrypted again yet: %s", each.name, error)
+            logger.warning("%s is not encrypted again yet: %s", _describe(each), error)
             break
     return count
 

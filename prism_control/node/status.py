@@ -116,8 +116,9 @@ class NodeStatus:
             warnings.append(text)
         unreachable = self._unreachable()
         if unreachable and ready:
-            voters = len(self._driver.configuration.voters)
-            spare = voters - len(unreachable) - (voters // 2 + 1)
+            voters = set(self._driver.configuration.voters)
+            reachable = voters - {member.id for member in unreachable}
+            spare = len(reachable) - (len(voters) // 2 + 1)
             names = ", ".join(member.name for member in unreachable)
             warnings.append(
                 f"unreachable: {names}; {max(spare, 0)} more control nodes can fail before writes "

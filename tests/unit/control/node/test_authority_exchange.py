@@ -138,3 +138,32 @@ async def test_a_new_control_node_trusts_only_what_its_token_or_secret_names(
         await until(AsyncMock(side_effect=lambda: node.own.adopt.called or node.contact.problem))
         asking.cancel()
     assert node.own.adopt.called is is_trusted
+
+
+async def test_a_join_token_works_on_a_machine_that_has_a_join_secret_too(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The answer to a token has no MAC.
+    answer = pb.GetAuthorityResponse(authority=b"their key", is_final=True)
+    stub = Mock(GetAuthority=AsyncMock(return_value=answer))
+    monkeypatch.setattr(join_pb2_grpc, "AuthorityServiceStub", lambda _: stub)
+    token = with_fingerprint(tokens.create_token(), THEIRS)
+    node = Node(has_cluster=False, secret=SECRET, token=token)
+    async with asyncio.TaskGroup() as tasks:
+        asking = tasks.create_task(node.contact.run("new:4200"))
+        await until(lambda: node.contact.problem is not None)
+        asking.cancel()
+    assert node.own.adopt.called
+
+
+async def test_a_peer_that_waits_to_join_is_not_said_to_have_another_secret(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stub = Mock(GetAuthority=AsyncMock(return_value=pb.GetAuthorityResponse()))
+    monkeypatch.setattr(join_pb2_grpc, "AuthorityServiceStub", lambda _: stub)
+    node = Node(has_cluster=False, secret=SECRET)
+    async with asyncio.TaskGroup() as tasks:
+        asking = tasks.create_task(node.contact.run("new:4200"))
+        await until(lambda: node.contact.problem is not None)
+        asking.cancel()
+    assert not node.contact.problem

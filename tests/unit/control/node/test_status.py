@@ -1,9 +1,11 @@
 """What a control node says about the members of its cluster."""
 
+import math
 from unittest import mock
 
 from prism.cluster.v1 import cluster_pb2
 
+from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.node.status import NodeStatus
 from prism_control.raft.types import Configuration, Member, Role, SoftState
 
@@ -22,3 +24,19 @@ def test_a_learner_does_not_call_itself_a_follower() -> None:
         cluster_pb2.CONTROL_NODE_ROLE_LEADER,
         cluster_pb2.CONTROL_NODE_ROLE_LEARNER,
     ]
+
+
+def test_an_unreachable_learner_does_not_reduce_the_tolerated_failures() -> None:
+    members = tuple(Member(n, f"n{n}", f"h:{n}", f"a:{n}") for n in (1, 2, 3, 4))
+    driver = mock.Mock(
+        configuration=Configuration(voters=(1, 2, 3), learners=(4,), members=members),
+        leader=members[0],
+        disk_full=False,
+        stalled=False,
+    )
+    transport = mock.Mock(last_contact={2: math.inf, 3: math.inf, 4: -math.inf}, refusals=dict)
+    status = NodeStatus(
+        members[0], "cl", driver, transport, mock.Mock(), lambda: True, SecretCipher()
+    )
+    (warning,) = status.warnings()
+    assert warning.startswith("unreachable: n4; 1 more control nodes can fail")
