@@ -65,6 +65,7 @@ class Known(NamedTuple):
     """All that `delete_many` needs of a sandbox. Whole ones would take a gigabyte."""
 
     id: str
+    region: str = ""
 
 
 class Churn:

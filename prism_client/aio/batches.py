@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
-from prism_client.aio.options import new_request_id
+from prism_client.aio.options import name_option, new_request_id
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
@@ -348,7 +348,9 @@ async def start_all(
     try:
         await batch.send()
         if batch.failed:
-            raise batch.failed[min(batch.failed)]
+            failure = batch.failed[min(batch.failed)]
+            failure.message = name_option(failure.message)
+            raise failure
         position_by_id = {batch.succeeded[position].id: position for position in range(count)}
         new = list(batch.succeeded.values())
         waiting = wait_for_all(

@@ -23,6 +23,7 @@ from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import (
     SandboxOptions,
     StageOptions,
+    check_list,
     check_texts,
     start_timeout_s,
     to_seconds,
@@ -235,7 +236,10 @@ class AsyncPrism(HintsMixin):
 
     async def delete_many(self, sandboxes: Iterable[AsyncSandbox | SandboxInfo]) -> None:
         """Delete sandboxes with few calls, such as those of `create_many` or of `sandboxes`."""
-        for error in await delete_all(self._connection, (each.id for each in sandboxes)):
+        # If a sandbox is older than its region, its id does not say where it is.
+        default = ("", self._connection.region)
+        ids = (it.id if it.region in default else f"{it.region}/{it.id}" for it in sandboxes)
+        for error in await delete_all(self._connection, ids):
             raise error
 
     @awaitable_context_manager
@@ -339,6 +343,7 @@ class AsyncPrism(HintsMixin):
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
         """
+        check_list("profiles", profiles)
         name = options.pop("name", "")
         project = await run_in_thread(partial(read_project, file, name=name, profiles=profiles))
         for warning in project.warnings:

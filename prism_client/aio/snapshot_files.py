@@ -25,7 +25,7 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
 from prism_contract.threads import run_in_thread
 
@@ -342,9 +342,8 @@ class AsyncSnapshotFiles:
         """Return whether there is a file, a directory or a symbolic link at the path."""
         try:
             await self.stat(path)
-        except NotFoundError as error:
-            if error.reason != "FILE_NOT_FOUND":
-                # The snapshot itself does not exist.
+        except PrismError as error:
+            if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
                 raise
             return False
         return True

@@ -17,6 +17,7 @@ from prism_client import AsyncFiles, AsyncPrism, ClientError, NotFoundError, Unr
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import Copier, OnProgress
+from prism_client.aio.snapshot_files import AsyncSnapshotFiles
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
 from prism_client.failures import node_unreachable
@@ -185,4 +186,6 @@ async def test_the_upload_of_a_missing_file_creates_no_directory(tmp_path: Path)
 
 async def test_nothing_exists_below_a_file() -> None:
     connection = Mock(call=AsyncMock(side_effect=ClientError("a", reason="FILE_ENOTDIR")))
+    connection.timeout_s = 30.0
     assert not await AsyncFiles(connection, "web").exists("/etc/passwd/a")
+    assert not await AsyncSnapshotFiles(connection, "task").exists("/etc/passwd/a")

@@ -10,7 +10,7 @@ import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create import request, spec_file
-from prism_client import AsyncSandbox, AsyncSecrets
+from prism_client import AsyncPrism, AsyncSandbox, AsyncSecrets
 from prism_client.aio import options
 from prism_client.compose.service import PRISM_OPTIONS
 from prism_client.spec_texts import describe_mount, parse_mount
@@ -164,6 +164,7 @@ async def test_a_text_is_not_taken_as_a_list_of_its_letters() -> None:
         lambda: sandbox.update(allow="10.0.0.1"),
         lambda: sandbox.commit("app", changes="USER app"),
         lambda: AsyncSecrets(Mock()).create("KEY", "value", hosts="mirror"),
+        lambda: AsyncPrism("127.0.0.1:1").compose(profiles="debug").__aenter__(),
     ):
         with pytest.raises(TypeError, match="must be in a list"):
             await call()

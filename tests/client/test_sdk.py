@@ -30,6 +30,7 @@ from prism_client import (
     QuotaExceededError,
     Sandbox,
     SandboxGoneError,
+    SandboxInfo,
     UnauthenticatedError,
     UnreachableError,
 )
@@ -160,6 +161,23 @@ async def test_many_sandboxes_are_created_with_few_calls(fake: FakePrism) -> Non
         await prism.delete_many(created)
         assert [each.name for each in await prism.sandboxes()] == ["web"]
     assert len(fake.requests("BatchCreateSandboxes")) == 2
+
+
+async def test_delete_many_names_the_region_because_an_old_id_does_not(fake: FakePrism) -> None:
+    remote = SandboxInfo.from_proto(pb.Sandbox(id="sb-old", region="west"))
+    async with AsyncPrism(fake.address) as prism:
+        await prism.delete_many([remote, *await prism.sandboxes()])
+    assert [each.sandbox for each in fake.requests("DeleteSandbox")] == ["west/sb-old", "sb-web"]
+
+
+async def test_errors_of_many_sandboxes_name_the_option(
+    fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusal = InvalidArgumentError("spec.limits.memory_bytes: too small")
+    monkeypatch.setattr(fake, "CreateSandbox", Mock(side_effect=refusal))
+    async with AsyncPrism(fake.address) as prism:
+        with pytest.raises(InvalidArgumentError, match=r"^memory: too small"):
+            await prism.create_many(2, memory=1)
 
 
 async def test_create_many_lists_only_the_newest_if_its_watch_is_too_late(fake: FakePrism) -> None:
