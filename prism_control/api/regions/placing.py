@@ -22,7 +22,7 @@ from prism_contract.names import shorten, validate_request_id
 from prism_contract.regions import HERE, matches
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import check_may_be_here
-from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, default_runtime
 from prism_control.calls.context import ApiContext, current_project
 from prism_control.calls.forward import REGION
 from prism_control.regions.directory import OwnRegion
@@ -134,7 +134,8 @@ class RegionPlacer:
             if isolation and not request.spec.runtime:
                 # Set the runtime here: the other region may not know the project's isolation yet,
                 # and its default project is a different one.
-                request.spec.runtime = isolation
+                is_privileged = request.spec.privileged
+                request.spec.runtime = default_runtime(isolation, is_privileged=is_privileged)
             earlier_answer = machine.answer_to(request.request_id, project)
             regions.append(_passed_on_to(earlier_answer))
             if regions[-1] and must_stay:

@@ -131,6 +131,8 @@ class RegionRouter:
             region, slash, name = reference.partition("/")
             if slash and region:
                 setattr(named, field, name)
+                if field == "name":
+                    named.near = named.near.removeprefix(f"{region}/")
                 return str(region)
             if field != "name" and (region := self._region_of_id(reference)):
                 return region

@@ -309,6 +309,7 @@ def _shorten(row: SandboxRow) -> SandboxRow:
     for_agent = sandbox_pb2.SandboxSpec.FromString(row.spec.for_agent)
     for_agent.ClearField("env")
     for_agent.ClearField("start_command")
+    for_agent.ClearField("mounts")
     spec = replace(
         row.spec,
         for_agent=for_agent.SerializeToString(),
@@ -317,6 +318,8 @@ def _shorten(row: SandboxRow) -> SandboxRow:
         egress=None,
         private=None,
         volumes=(),
+        image_mounts=(),
+        secrets=(),
     )
     return replace(row, spec=spec)
 

@@ -12,9 +12,15 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT, fork_name
+from prism_contract.names import generate_name
 from prism_contract.specs import inherit
 from prism_control.api.sandboxes.name_holders import free_names
-from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
+from prism_control.api.sandboxes.requests import (
+    COMMAND_BYTES,
+    create_command,
+    new_sandbox_id,
+    with_memory_of,
+)
 from prism_control.api.sandboxes.specs import check_spec_size, with_parent
 from prism_control.calls import validation
 from prism_control.calls.context import ApiContext, commit, current_project, latest_machine
@@ -78,8 +84,12 @@ class ForkHandler:
         machine = await latest_machine(self._api, context)
         earlier_answer = machine.answer_to(_request_id(request, 1), current_project())
         if isinstance(earlier_answer, Ok):
-            # The state machine compares the requests, and creates nothing.
-            members = [Member(*each, "", "") for each in _identities(request)]
+            # The state machine compares the requests, and creates nothing. It uses these ids and
+            # names only if the request ids expire before the command is applied.
+            members = [
+                Member(*each, new_sandbox_id(self._api.region()), generate_name())
+                for each in _identities(request)
+            ]
             command = CreateGang(tuple(members), earlier_answer.sandbox.spec, current_project())
             rows = _forks_of(await commit(self._api, command, COMMAND_BYTES * len(members)))
         else:

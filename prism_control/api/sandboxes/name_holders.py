@@ -29,12 +29,14 @@ async def wait_created(
 ) -> SandboxRow:
     """Return a new sandbox when it is READY, as `SandboxWaiter.wait_ready` does.
 
-    If no existing node can run it, it is deleted, so that its name is free again.
+    If no existing node can run it, it is deleted, so that its name is free again. But a repeated
+    request can find a sandbox that has run and was saved in the meantime, which is kept.
     """
     try:
         return await waiter.wait_ready(row.id, deadline_s, waits_for_node=waits_for_node)
     except WrongStateError as error:
-        if error.reason == NO_SUITABLE_NODE:
+        latest = api.machine().sandbox_by_id(row.id) or row
+        if error.reason == NO_SUITABLE_NODE and not latest.ready_ms:
             await _delete(api, waiter, [row], deadline_s)
         raise
 

@@ -80,9 +80,7 @@ def create_command(
             field="wait_until",
         )
     spec, fingerprint, size = specs.parse_create(request)
-    sandbox_id = names.generate_id("sb")
-    if region:
-        sandbox_id = add_tag(sandbox_id, region)
+    sandbox_id = new_sandbox_id(region)
     name = name or names.generate_name()
     project = current_project()
     known = {} if known is None else known
@@ -92,6 +90,18 @@ def create_command(
         request.request_id, fingerprint, sandbox_id, name, known[fingerprint], project
     )
     return command, size + COMMAND_BYTES
+
+
+def new_sandbox_id(region: str) -> str:
+    """Return an id for a sandbox. `region` is empty if this cluster is not a region."""
+    sandbox_id = names.generate_id("sb")
+    return add_tag(sandbox_id, region) if region else sandbox_id
+
+
+def default_runtime(isolation: str, *, is_privileged: bool) -> str:
+    """Return the runtime of a sandbox that names none, in a project that requires an isolation."""
+    # A privileged sandbox needs the strongest isolation anyway.
+    return ISOLATIONS[-1] if is_privileged else isolation
 
 
 def _complete_spec(
@@ -116,8 +126,7 @@ def _complete_spec(
     if machine is not None:
         spec = _with_protection(spec, request, project, machine)
     if machine is not None and not spec.runtime and (isolation := machine.isolation(project)):
-        # A privileged sandbox needs the strongest isolation anyway.
-        spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
+        spec = replace(spec, runtime=default_runtime(isolation, is_privileged=spec.privileged))
     if machine is not None and spec.image.startswith(SNAPSHOT):
         saved = machine.catalogue.named(spec.image)
         snapshot = snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")

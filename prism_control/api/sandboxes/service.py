@@ -288,9 +288,10 @@ class SandboxServicer(DataPath):
         command = make(request)
 
         async def submit(row: SandboxRow | None) -> sandbox_pb2.Sandbox:
-            if row is not None and _needs_start(command, row):
-                await self._waiter.wait_if_starting(row, time_left_s(context))
-            check()
+            if row is not None:
+                if _needs_start(command, row):
+                    await self._waiter.wait_if_starting(row, time_left_s(context))
+                check()
             return sandbox_proto(await self._submit(command, request.ByteSize()))
 
         async def propose(request: ChangeRequest, left_s: float) -> sandbox_pb2.Sandbox:

@@ -420,7 +420,7 @@ def _amount(name: str, value: int, default: int, minimum: int, maximum: int, par
         return default
     if not minimum <= value <= maximum:
         field = f"{parent}{name}"
-        least = "at most" if minimum == 1 else f"{_show(name, minimum)} to"
+        least = "at most" if minimum == 1 and value > 0 else f"{_show(name, minimum)} to"
         raise InvalidArgumentError(
             f"{field}: must be {least} {_show(name, maximum)}, not {_show(name, value)}",
             field=field,

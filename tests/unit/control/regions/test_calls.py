@@ -80,3 +80,11 @@ async def test_a_region_that_has_joined_a_moment_ago_is_found(calls: RegionCalls
     request, serve = await router.route(GET, pb.GetSandboxRequest(sandbox="west/web"), CALL, None)
     assert request.sandbox == "web"
     assert serve is not None
+
+
+async def test_both_name_and_near_may_have_the_prefix_of_the_region(calls: RegionCalls):
+    router = RegionRouter(lambda: Driver().machine, AsyncMock(), lambda: "east", calls)
+    create = "/prism.sandbox.v1.SandboxService/CreateSandbox"
+    given = pb.CreateSandboxRequest(name="east/web", near="east/db")
+    request, _ = await router.route(create, given, CALL, None)
+    assert request == pb.CreateSandboxRequest(name="web", near="db")

@@ -13,7 +13,9 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_control.api.sandboxes.explaining import explain
+from prism_control.api.sandboxes.name_holders import wait_created
 from prism_control.api.sandboxes.requests import create_command, row_of
+from prism_control.calls.waiter import SandboxWaiter
 from prism_control.dispatch.messages import parse_reports
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scaling.policy import Scaler
@@ -24,7 +26,7 @@ from prism_control.scheduler.saved_copies import COPY_AFTER_MS, needing_copy
 from prism_control.scheduler.views import NodeView, shape_of
 from prism_control.state import commands as c
 from prism_control.state.histories import ResumeHistory
-from prism_control.state.model import DesiredState
+from prism_control.state.model import NO_SUITABLE_NODE, DesiredState
 from prism_control.state.model import ObservedState as O
 from prism_control.state.model import SandboxState as S
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
@@ -44,6 +46,7 @@ from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
 from prism_daemon_base.capabilities import Capability
+from tests.rigs.leader import Leader
 from tests.rigs.state_builders import (
     MIB,
     Driver,
@@ -524,3 +527,18 @@ def test_a_runtime_without_files_in_its_steps_gets_no_restorable_sandbox() -> No
     assert driver.sandbox().state is S.PENDING
     view = NodeView(driver.machine.find_node("n1"), NO_RESOURCES, "")
     assert "--on-node-loss restore" in view.refusal(shape_of(driver.sandbox().spec, ""))
+
+
+async def test_a_repeated_create_does_not_delete_a_saved_sandbox_that_no_node_can_resume() -> None:
+    driver = saved(with_copy=True)
+    lose(driver)
+    driver.run(c.ResumeSandbox("", b"", "s1"))
+    explanation = c.Explanation(("s1",), "no node can run it", (), NO_SUITABLE_NODE)
+    driver.run(c.AssignSandboxes(explanations=(explanation,)))
+    leader = Leader()
+    leader.machine = driver.machine
+    leader.log = driver.log
+    waiter = SandboxWaiter(leader.api)
+    with pytest.raises(WrongStateError, match="no node can run it"):
+        await wait_created(leader.api, waiter, leader.sandbox(), 1e12, waits_for_node=False)
+    assert leader.sandbox().state is S.PENDING

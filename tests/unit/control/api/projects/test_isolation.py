@@ -1,12 +1,16 @@
 """No sandbox of a project runs in a weaker runtime than the project demands."""
 
+import dataclasses
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
+from prism_control.api.regions.placing import RegionPlacer
+from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.state import commands
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import RuntimeRow
@@ -116,3 +120,14 @@ def test_a_node_keeps_memory_for_qemu() -> None:
     assert needed_resources(machine).memory_bytes == 97 * MIB
     privileged = spec(privileged=True, reserved_memory_bytes=MIB)
     assert needed_resources(privileged).memory_bytes == 97 * MIB
+
+
+async def test_a_privileged_sandbox_gets_a_machine_in_a_region_too() -> None:
+    leader = Leader()
+    leader.run(demand("gvisor"))
+    api = dataclasses.replace(leader.api, region=lambda: "east")
+    placer = RegionPlacer(api, Mock(), lambda: None, Mock())
+    privileged = request("")
+    privileged.spec.privileged = True
+    await SandboxServicer(api, leader.quota, leader.copies, placer).CreateSandbox(privileged, CALL)
+    assert [row.spec.runtime for row in leader.machine.sandboxes()] == ["vm"]

@@ -21,6 +21,7 @@ from prism_control.state.objects import (
     EndLeases,
 )
 from prism_control.state.projects import Quota, UpdateProject
+from prism_control.state.requests import REQUEST_KEPT_MS
 from tests.rigs.leader import CALL
 from tests.rigs.state_builders import create, restored
 from tests.unit.control.api.sandboxes.forking import Forking
@@ -173,3 +174,19 @@ async def test_clients_cannot_make_snapshots_that_would_be_removed_like_those_of
         await servicer.CreateSnapshot(
             snapshot_pb2.CreateSnapshotRequest(sandbox="s1", kind=f"SNAPSHOT_KIND_{kind}"), CALL
         )
+
+
+async def test_a_repeated_request_that_expires_on_its_way_creates_no_sandbox_without_an_id(
+    leader: Forking,
+) -> None:
+    await leader.fork(request_id="once", count=2)
+
+    def submit_late(command: Any, _size: int) -> Any:
+        leader.run(create("later"), after_ms=2 * REQUEST_KEPT_MS)
+        return leader.run_one(command)
+
+    submit: Any = leader.api.submit
+    submit.side_effect = submit_late
+    forks = await leader.fork(request_id="once", count=2)
+    assert len({each.id for each in forks}) == 2
+    assert all(each.name for each in forks)

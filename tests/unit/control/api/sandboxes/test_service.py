@@ -116,3 +116,23 @@ async def test_wait_continues_while_a_drained_sandbox_moves() -> None:
             await asyncio.sleep(0)
             leader.run(command)
     assert ready.result().epoch == 2
+
+
+async def test_the_response_to_a_batch_of_deletes_leaves_out_large_mounts() -> None:
+    leader = Leader()
+    mounts = [pb.Mount(path=f"/{number}".ljust(1000, "x")) for number in range(64)]
+    for_agent = pb.SandboxSpec(mounts=mounts).SerializeToString()
+    keys = [f"s{number}" for number in range(70)]
+    leader.run(*(create(key, for_agent=for_agent) for key in keys))
+    request = pb.BatchDeleteSandboxesRequest(requests=[{"sandbox": key} for key in keys])
+    assert len(await leader.sandboxes.BatchDeleteSandboxes(request, CALL)) < MESSAGE_BYTES_MAX
+
+
+async def test_a_repeated_update_gets_its_first_answer_after_the_disk_has_grown_again() -> None:
+    leader = Leader()
+    size = leader.create_in_state(SandboxState.READY).spec.disk_bytes
+    first = pb.UpdateSandboxRequest(sandbox="s1", request_id="a", limits={"disk_bytes": 2 * size})
+    second = pb.UpdateSandboxRequest(sandbox="s1", limits={"disk_bytes": 3 * size})
+    answer = await leader.sandboxes.UpdateSandbox(first, CALL)
+    await leader.sandboxes.UpdateSandbox(second, CALL)
+    assert await leader.sandboxes.UpdateSandbox(first, CALL) == answer

@@ -211,3 +211,8 @@ def test_fingerprint_ignores_request_id_waiting_and_order_of_maps() -> None:
     same = fingerprint(dict(reversed(env.items())), request_id="b", wait_until="WAIT_UNTIL_READY")
     assert same == fingerprint(env, request_id="a")
     assert len({same, fingerprint(env, name="web"), fingerprint({**env, "K1": "w"})}) == 3
+
+
+def test_error_for_a_negative_limit_names_the_minimum() -> None:
+    with pytest.raises(InvalidArgumentError, match="must be 1m to"):
+        parse(limit(cpu_millicores=-5))
