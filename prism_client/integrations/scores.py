@@ -37,7 +37,8 @@ async def record_scores(
     numbers = [
         (_fit(key, _NOT_IN_KEYS, _KEY_LENGTH_MAX), value)
         for key, value in with_reward.items()
-        if key and value is not None and math.isfinite(value)
+        # `math.isfinite` fails for an integer that is too large for a float.
+        if key and value is not None and abs(value) < math.inf
     ]
     texts = {
         key: _fit(str(it), _NOT_IN_TEXTS, _TEXT_LENGTH_MAX)

@@ -1,26 +1,40 @@
 """The parts that the integrations with agent frameworks share: leases, images and volumes."""
 
 import asyncio
+import base64
+import json
 import runpy
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
-from unittest.mock import Mock
+from typing import Any, BinaryIO
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import PrismError, integrations
+from prism_client import ClusterFaultError, PrismError, Result, integrations
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.compose.model import Project, Service
 from prism_client.compose.reader import parse_project
 from prism_client.config import ClientConfig
 from prism_client.integrations import task_images
+from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.leases import Leases
 from prism_client.integrations.task_volumes import own_volumes
 from prism_client.sync import event_loop
 from tests.rigs.fakes.prism import FakePrism
+
+#: The end of a command that could not read the files of its image.
+UNREADABLE = Result(exit_code=135, stdout_bytes=b"", stderr_bytes=b"", reason="DATA_UNAVAILABLE")
+
+
+def load(file: str, framework: Mock, modules: str) -> dict[str, Any]:
+    """Return the globals of an integration, with a stand-in for the modules that it imports."""
+    with patch.dict(sys.modules, dict.fromkeys(modules.split(), framework)):
+        return runpy.run_path(f"{integrations.__path__[0]}/{file}")
 
 
 def test_renewals_that_hang_or_fail_delay_no_other_renewal() -> None:
@@ -92,3 +106,80 @@ def test_annotations_in_the_code_of_an_agent_are_evaluated(monkeypatch: pytest.M
     program = runpy.run_path(f"{integrations.__path__[0]}/smolagents/program.py")
     result = program["Interpreter"]().run("def f(x: int): pass\nf.__annotations__['x'] is int")
     assert result["text"] == "True"
+
+
+def create_executor(sandbox: Mock, framework: Mock) -> Any:
+    """Return an executor of smolagents whose base class is a stand-in."""
+
+    class Base:
+        FINAL_ANSWER_EXCEPTION = "FinalAnswerException"
+        _deserialize_final_answer = framework.deserialize
+
+        def __init__(self, *arguments: Any) -> None:
+            self.additional_imports, self.logger, self.allow_pickle = arguments
+
+    framework.RemotePythonExecutor = Base
+    framework.AgentError = RuntimeError
+    framework.AgentLogger = Mock
+    modules = """PIL PIL.Image smolagents.local_python_executor smolagents.monitoring
+        smolagents.remote_executors smolagents.tools smolagents.utils"""
+    return load("smolagents/executor.py", framework, modules)["PrismExecutor"](sandbox=sandbox)
+
+
+@pytest.mark.parametrize("data", [b"\x89PNG", b"%!PS-Adobe-3.0 EPSF-3.0"])
+def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None:
+    def open_image(file: BinaryIO, formats: list[str]) -> None:
+        assert formats == ["PNG"]
+        if file.read() != b"\x89PNG":
+            raise OSError("cannot identify image file")
+
+    def answer(request: str) -> None:
+        image = {"__type__": "PIL.Image", "data": base64.b64encode(data).decode()}
+        result = {"error": "FinalAnswerException", "message": f"safe:{json.dumps({'a': [image]})}"}
+        process.__iter__.return_value = [
+            Mock(stream="stderr", data=json.loads(request)["end"].encode()),
+            Mock(stream="stdout", data=f"{json.dumps(result)}\n".encode()),
+        ]
+
+    process = MagicMock(write=answer)
+    framework = Mock()
+    framework.Image.open = open_image
+    executor = create_executor(Mock(start_exec=Mock(return_value=process)), framework)
+    with suppress(OSError):
+        executor.run_code_raise_errors("final_answer(image)")
+    assert framework.deserialize.called == (data == b"\x89PNG")
+
+
+def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents() -> None:
+    process = MagicMock(wait=lambda: UNREADABLE)
+    executor = create_executor(Mock(start_exec=Mock(return_value=process)), Mock())
+    with pytest.raises(ClusterFaultError):
+        executor.run_code_raise_errors("import numpy")
+
+
+async def test_a_shell_tool_that_cannot_read_its_image_ends_the_run_of_openai_agents() -> None:
+    modules = "agents.sandbox.errors agents.sandbox.session.pty_types"
+    running = load("openai_agents/commands.py", Mock(), modules)["RunningCommand"]
+    process = MagicMock(wait=AsyncMock(return_value=UNREADABLE))
+    with pytest.raises(ClusterFaultError):
+        await running(process, Mock(), FaultLatch(), has_terminal=False).collect(60_000)
+
+
+def test_each_kind_of_compose_file_can_use_the_metadata_of_a_sample(tmp_path: Path) -> None:
+    text = "services: {default: {image: '${SAMPLE_METADATA_IMAGE}'}}"
+
+    class Config:
+        def model_dump_json(self, **_: object) -> str:
+            return text
+
+    framework = Mock(ComposeConfig=Config, PrerequisiteError=RuntimeError)
+    framework.is_dockerfile.return_value = False
+    compose = load("inspect_ai/compose.py", framework, "inspect_ai._util.error inspect_ai.util")
+    file = tmp_path / "services.yml"
+    file.write_text(text)
+    for config in (str(file), Config()):
+        assert compose["read_services"](config, {"image": "a"}).services[0].image == "a"
+        with pytest.raises(RuntimeError):
+            compose["read_services"](config, {})
+        assert compose["uses_metadata"](config)
+    assert not compose["uses_metadata"]("python:3.12")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from inspect_ai._util.error import PrerequisiteError
-from inspect_ai.util import ComposeConfig, is_compose_yaml, is_dockerfile
+from inspect_ai.util import ComposeConfig, is_dockerfile
 
 from prism_client.compose.model import Build, ComposeError, Project, Service
 from prism_client.compose.reader import parse_project, read_project
@@ -32,7 +32,16 @@ _BUILD_OPTIONS: Final = (
 
 def uses_metadata(config: Any) -> bool:
     """Return whether a compose file has variables whose values depend on the sample."""
-    return is_compose_yaml(config) and _METADATA in Path(config).read_text(encoding="utf-8")
+    if isinstance(config, ComposeConfig):
+        return _METADATA in config.model_dump_json()
+    # For a missing file, `read_services` has the better error.
+    is_file = _is_compose_file(config) and Path(config).is_file()
+    return is_file and _METADATA.encode() in Path(config).read_bytes()
+
+
+def _is_compose_file(config: Any) -> bool:
+    """Return whether a configuration is a YAML file. Inspect knows only the usual names."""
+    return isinstance(config, str) and config.endswith((".yaml", ".yml"))
 
 
 def read_services(config: Any, metadata: Mapping[str, Any]) -> Project:
@@ -62,7 +71,7 @@ def read_services(config: Any, metadata: Mapping[str, Any]) -> Project:
         elif not isinstance(config, str):
             kind = type(config).__name__
             raise PrerequisiteError(f"prism: {kind} is not a valid sandbox configuration")
-        elif is_compose_yaml(config) or config.endswith((".yaml", ".yml")):
+        elif _is_compose_file(config):
             project = read_project(config, variables=variables)
         else:
             return _single_service_project(config)

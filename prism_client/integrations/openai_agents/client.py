@@ -1,6 +1,7 @@
 """Creates the sandboxes of the OpenAI Agents SDK."""
 
 import uuid
+from typing import Final
 
 from agents.sandbox.manifest import Manifest
 from agents.sandbox.session import (
@@ -22,7 +23,7 @@ from prism_client.integrations.openai_agents.state import (
 from prism_contract.errors import NotFoundError
 
 #: A sandbox in one of these states cannot run again.
-_ENDED_STATES = ("FAILED", "LOST", "DELETING", "DELETED")
+_ENDED_STATES: Final = ("FAILED", "LOST", "DELETING", "DELETED")
 
 
 class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):

@@ -1,6 +1,7 @@
 """The executor that smolagents gives an agent's code to."""
 
 import base64
+import json
 from collections.abc import Sequence
 from io import BytesIO
 from typing import Any, Final
@@ -151,12 +152,28 @@ class PrismExecutor(RemotePythonExecutor):
             raise AgentError(message, self.logger) from None
         logs = truncate_content(written, _OUTPUT_CHARACTERS_MAX)
         if result.get("error") == self.FINAL_ANSWER_EXCEPTION:
+            _check_images(result["message"])
             answer = self._deserialize_final_answer(result["message"], self.allow_pickle)
             return CodeOutput(output=answer, logs=logs, is_final_answer=True)
         if "error" in result:
             raise AgentError(f"{logs}\n{result['traceback']}".strip(), self.logger)
         output = result.get("text")
         if result.get("image"):
-            # The sandbox chooses the bytes. For EPS, Pillow would run Ghostscript on this machine.
-            output = PIL.Image.open(BytesIO(base64.b64decode(result["image"])), formats=["PNG"])
+            output = _open_png(result["image"])
         return CodeOutput(output=output, logs=logs, is_final_answer=False)
+
+
+def _open_png(encoded: str) -> PIL.Image.Image:
+    """Open an image from the sandbox. For EPS, Pillow would run Ghostscript on this machine."""
+    return PIL.Image.open(BytesIO(base64.b64decode(encoded)), formats=["PNG"])
+
+
+def _check_images(answer: str) -> None:
+    """Refuse a final answer with an image that is not a PNG. smolagents opens any format."""
+
+    def check(value: dict[str, Any]) -> None:
+        if value.get("__type__") == "PIL.Image":
+            _open_png(value["data"])
+
+    if answer.startswith("safe:"):
+        json.loads(answer.removeprefix("safe:"), object_hook=check)

@@ -7,7 +7,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any, Final
 
-from prism_client import ClientError, PrismError, Sandbox
+from prism_client import ClientError, DataUnavailableError, PrismError, Sandbox
 
 _PROGRAM: Final = Path(__file__).with_name("program.py")
 #: The number of this signal on Linux. Code that exceeds its timeout gets it before it is killed.
@@ -51,6 +51,7 @@ class PythonSession:
 
         Raises:
             SessionEndedError: The process has ended, or the result is too large.
+            DataUnavailableError: It has failed while files of the image could not be read.
         """
         ended = Event()
         notes: list[str] = []
@@ -102,6 +103,8 @@ class PythonSession:
                 written, _, self._output = self._output.partition(end.encode())
                 return json.loads(result), written.decode(errors="replace")
         ended = self._process.wait()
+        if ended.reason == DataUnavailableError.reason and ended.exit_code:
+            raise DataUnavailableError(ended)
         raise SessionEndedError(
             f"{self._output.decode(errors='replace')}\n"
             f"The Python process ended with status {ended.exit_code} {ended.reason}".strip()

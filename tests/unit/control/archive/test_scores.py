@@ -36,3 +36,4 @@ async def test_long_names_of_tasks_stay_different() -> None:
 
 async def test_a_huge_score_costs_no_other_score() -> None:
     assert (await record({"reward": 1, "perplexity": 1e200})).scores == {"reward": 1}
+    assert (await record({"reward": 1, "count": 10**400})).scores == {"reward": 1}
