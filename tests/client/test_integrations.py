@@ -135,7 +135,8 @@ def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None
 
     def answer(request: str) -> None:
         image = {"__type__": "PIL.Image", "data": base64.b64encode(data).decode()}
-        result = {"error": "FinalAnswerException", "message": f"safe:{json.dumps({'a': [image]})}"}
+        message = "safe:" + json.dumps({"charts": [image]})
+        result = {"error": "FinalAnswerException", "message": message, "traceback": ""}
         process.__iter__.return_value = [
             Mock(stream="stderr", data=json.loads(request)["end"].encode()),
             Mock(stream="stdout", data=f"{json.dumps(result)}\n".encode()),
