@@ -170,7 +170,7 @@ def scan_entries(data: bytes) -> Iterator[tuple[int, str, bytes]]:
     while end + FRAME.size < len(data):
         is_entry, size, checksum = FRAME.unpack_from(data, end)
         body = data[end + FRAME.size : end + FRAME.size + size]
-        end = end + FRAME.size + size
+        end += FRAME.size + size
         if not size or len(body) != size or zlib.crc32(body) != checksum:
             return
         if is_entry:

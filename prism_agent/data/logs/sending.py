@@ -20,6 +20,7 @@ from prism_agent.data.logs.segment import damaged, is_pack
 from prism_agent.data.logs.targets import PACKS_MAX, Target
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
+from prism_daemon_base.cancellation import raise_if_cancelled
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.notifier import Notifier
 
@@ -161,12 +162,16 @@ class Sender:
                     group.create_task(self._send_packs(group))
                     group.create_task(self._watch())
                     group.create_task(self._check())
+                    # In Python 3.11, a failure after this block has ended would leave the task
+                    # marked as cancelled.
+                    await asyncio.Event().wait()
             except* (PrismError, OSError) as errors:
                 error = errors.exceptions[0]
                 why = error.strerror if isinstance(error, OSError) else error
                 why = error.message if isinstance(error, PrismError) else why
                 pause_s = min(2 * pause_s, _RETRY_MAX_S) if self._failure else _RETRY_MIN_S
                 self._failure = f"{self._target.name}: {why}"
+            raise_if_cancelled()
             await asyncio.sleep(pause_s)
 
     @contextlib.contextmanager

@@ -103,3 +103,28 @@ async def test_an_answer_that_comes_during_its_commit_causes_no_second_one(
         await logs.wait_for_copies(log, "a", 0, epoch=1)
         assert not await asyncio.to_thread(has_begun.wait, 0.2)
         running.cancel()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_sender_whose_write_fails_repeats_it_unless_it_is_cancelled_at_that_moment(
+    is_cancelled: bool,
+) -> None:
+    log = Mock(sizes=[1], confirmed_packs={}, files=lambda: {0: 1}, pack_sizes=dict)
+    repeated = asyncio.get_running_loop().create_future()
+
+    async def write(*_: object) -> None:
+        if target.write.call_count > 1:
+            repeated.set_result(None)
+            return
+        if is_cancelled:
+            running.cancel()
+        raise WrongStateError("it does not answer")
+
+    target = Mock(sizes=AsyncMock(return_value={}), write=AsyncMock(side_effect=write))
+    own = Mock(log=log, read=AsyncMock())
+    sender = Sender(own, target, LogOrder(), Notifier(), Traffic(), Mock())
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(sender.run())
+        await asyncio.wait([running, repeated], return_when=asyncio.FIRST_COMPLETED)
+        assert repeated.done() != is_cancelled
+        running.cancel()
