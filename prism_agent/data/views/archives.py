@@ -124,12 +124,13 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
                 is_replaced = True
                 yield encode(Entry(join(directory.path, _OPAQUE_MARKER), Kind.FILE))
         for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
+            path = join(directory.path, name)
             # A name with the whiteout prefix would be treated as a deletion.
-            if (path := join(directory.path, name)) in excluded or name.startswith(
-                _WHITEOUT_PREFIX
-            ):
+            if path in excluded or name.startswith(_WHITEOUT_PREFIX):
                 continue
-            if (child := view.find(directory, name)) is None:
+            child = view.find(directory, name)
+            # A socket or a pipe is left out, but the file that it has replaced must not return.
+            if child is None or stat.S_IFMT(child.file.mode) not in _KINDS:
                 if not is_replaced and view.find_in_image(directory, name) is not None:
                     yield encode(Entry(join(directory.path, _WHITEOUT_PREFIX + name), Kind.FILE))
             elif not child.is_directory:

@@ -115,7 +115,8 @@ class IgnoredFiles:
         git = posixpath.join(path, named or b".git")
         if self._read(git + b"/HEAD"):
             root = path
-            tracked = parse_index(self._read(git + b"/index", _INDEX_BYTES_MAX))
+            index = self._read(git + b"/index", _INDEX_BYTES_MAX)
+            tracked = parse_index(index) if index else set()  # `git init` writes no index
             common = posixpath.join(git, self._read(git + b"/commondir").strip())
             text = self._read(common + b"/info/exclude", _RULES_BYTES_MAX)
         if tracked is None:

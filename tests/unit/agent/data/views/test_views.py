@@ -18,7 +18,7 @@ import pytest
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.merged import overlay_prefix
 from prism_agent.data.snapshots.tree import WHITEOUT, Directory, File, Piece, Tree
-from prism_agent.data.views.archives import write_archive
+from prism_agent.data.views.archives import write_archive, write_layer
 from prism_agent.data.views.diff import Comparison, walk
 from prism_agent.data.views.git_ignore import IgnoredFiles
 from prism_agent.data.views.image import ImageFiles
@@ -394,3 +394,20 @@ def test_a_missing_layer_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(f"{ImageFiles.__module__}.mount_layer", Mock(side_effect=FileNotFoundError))
     with pytest.raises(OSError, match="missing on the node"):
         ImageFiles().find(Mock(path=b"", layers=[Mock()]), b"a")
+
+
+def test_a_layer_removes_a_file_of_the_image_that_a_pipe_has_replaced(
+    tmp_path: Path, view: Make
+) -> None:
+    pipe = File(stat.S_IFIFO | 0o644)
+    tree = root_with({b"replaced": pipe, b"new": pipe})
+    files = view(fill(tmp_path / "layer", {b"replaced": b"a"}), tree=tree)
+    with tarfile.open(fileobj=io.BytesIO(b"".join(write_layer(files, ())))) as archive:
+        assert archive.getnames() == [".wh.replaced"]
+
+
+def test_a_new_repository_without_an_index_ignores_files(tmp_path: Path, view: Make) -> None:
+    layer = fill(tmp_path / "layer", {b".git/HEAD": b"ref: a\n", b".gitignore": b"/target\n"})
+    ignored = IgnoredFiles(view(layer), b"/")
+    assert b"/main.rs" not in ignored
+    assert b"/target/main" in ignored
