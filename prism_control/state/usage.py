@@ -97,11 +97,13 @@ class UsageTable:
             key = new.node_id, new.project
             known = self.totals.get(key)
             before = known.used if known and known.ledger_id == new.ledger_id else UsedAmounts()
-            added = [now - old for now, old in zip(astuple(new.used), astuple(before), strict=True)]
-            # An old report has smaller numbers.
-            if min(added) < 0 or not any(added) or not self._has_room(key, new.project):
+            # An old report has smaller numbers. So has a ledger that lost its last changes in a
+            # crash. Each amount counts by itself, because one of them may never catch up.
+            highest = UsedAmounts(*map(max, astuple(new.used), astuple(before)))
+            if highest == before or not self._has_room(key, new.project):
                 continue
-            self.totals[key] = NodeTotals(*key, new.ledger_id, new.used, self._today)
+            added = [now - old for now, old in zip(astuple(highest), astuple(before), strict=True)]
+            self.totals[key] = NodeTotals(*key, new.ledger_id, highest, self._today)
             row = self._today, new.project
             sums = astuple(self.days.get(row, UsedAmounts()))
             both = zip(sums, added, strict=True)
