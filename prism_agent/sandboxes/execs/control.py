@@ -120,6 +120,7 @@ class ExecControl(NextChange):
 
     async def _open_input(self, exec_: Exec) -> int:
         """Return a descriptor for an exec's stdin, or -1 if it has none or closed it."""
+        await self._wait_for_connection(exec_)
         client = self.link.client
         channel = self._channel
         if not exec_.running or not exec_.record.stdin or client is None or channel is None:
@@ -132,7 +133,13 @@ class ExecControl(NextChange):
             await self.write_stdin(exec_, _END_OF_INPUT)
         await exec_.input.close_after_writes(lambda: self._end_input(exec_))
 
-    def _end_input(self, exec_: Exec) -> None:
+    async def _wait_for_connection(self, exec_: Exec) -> None:
+        """Wait while the agent reconnects to the supervisor of a running exec."""
+        while self.link.client is None and exec_.running:
+            await self.changed.wait()
+
+    async def _end_input(self, exec_: Exec) -> None:
+        await self._wait_for_connection(exec_)
         if self._channel is not None:
             self._channel.end_input(exec_.record.number)
         self.link.send(Message(Request.CLOSE_STDIN, exec_.record.number))
@@ -154,9 +161,16 @@ class ExecControl(NextChange):
         """
         exec_.readers[token] = offset
         self._cancel_timers(exec_)
-        window = min(exec_.readers.values()) + exec_.ring_bytes
+        self._update_window(exec_)
+
+    def _update_window(self, exec_: Exec) -> None:
+        """Let an exec write up to one ring size ahead of its slowest client that still reads."""
+        slowest = min(exec_.readers.values())
+        window = slowest + exec_.ring_bytes
+        if slowest == _IGNORED_OFFSET:
+            self._set_window(exec_, protocol.OVERWRITE)
         # To save messages, send the window only when it has advanced by a quarter of the ring.
-        if exec_.window < 0 or window - exec_.window >= exec_.ring_bytes // 4:
+        elif exec_.window < 0 or window - exec_.window >= exec_.ring_bytes // 4:
             self._set_window(exec_, window)
 
     @contextlib.contextmanager
@@ -185,12 +199,13 @@ class ExecControl(NextChange):
     def _ignore_reader(self, exec_: Exec, token: object) -> None:
         """Do not wait for a client until it reads again."""
         exec_.readers[token] = _IGNORED_OFFSET
-        if min(exec_.readers.values()) == _IGNORED_OFFSET and exec_.running:
-            self._set_window(exec_, protocol.OVERWRITE)
+        self._update_window(exec_)
 
     def remove_reader(self, exec_: Exec, token: object) -> None:
         """Remove a client. If it was the last client, start the overwrite and kill timers."""
         exec_.readers.pop(token, None)
+        if exec_.readers:
+            self._update_window(exec_)
         self._start_timers(exec_)
 
     def _restore_window(self, exec_: Exec) -> None:
@@ -206,15 +221,15 @@ class ExecControl(NextChange):
     # ── execs without a client ──
 
     def _start_timers(self, exec_: Exec) -> None:
-        """Start the overwrite and kill timers of a running exec, if it has no client."""
-        if exec_.readers or not exec_.running:
+        """Start the overwrite and kill timers of an exec that has no client."""
+        if exec_.readers or not exec_.may_wait_for_clients:
             return
         loop = asyncio.get_running_loop()
         if exec_.overwrite_timer is None:
             exec_.overwrite_timer = loop.call_later(
                 limits.ATTACH_GRACE_S, self._allow_overwrite, exec_
             )
-        if exec_.record.kill_on_disconnect and exec_.kill_timer is None:
+        if exec_.record.kill_on_disconnect and exec_.running and exec_.kill_timer is None:
             exec_.kill_timer = loop.call_later(
                 self._disconnect_grace_s, self._kill_disconnected, exec_
             )
@@ -229,7 +244,7 @@ class ExecControl(NextChange):
         exec_.overwrite_timer = None
         if self.since_outage_s() < limits.ATTACH_GRACE_S:
             self._start_timers(exec_)
-        elif exec_.running:
+        elif exec_.may_wait_for_clients:
             self._set_window(exec_, protocol.OVERWRITE)
 
     def _kill_disconnected(self, exec_: Exec) -> None:

@@ -183,6 +183,12 @@ class Exec(NextChange):
         return not self.lost and not self.start_errno and not ended
 
     @property
+    def may_wait_for_clients(self) -> bool:
+        """Whether the exec runs, or has ended with output that is not yet in its ring."""
+        is_draining = self.header is not None and self.header.state is State.EXITED
+        return self.running or (is_draining and not self.removed_by_supervisor)
+
+    @property
     def pid(self) -> int:
         """Id of the first process inside the sandbox; 0 means that it has not started."""
         return self.header.pid if self.header else 0

@@ -24,6 +24,8 @@ def stop_signal(config: ImageConfig) -> int:
     name = name if name.startswith("SIG") else f"SIG{name}"
     if name.startswith("SIGRTMIN+") and name[9:] in _REALTIME:
         return signal.SIGRTMIN + parse_integer(name[9:])
+    if name.startswith("SIGRTMAX-") and name[9:] in _REALTIME:
+        return signal.SIGRTMAX - parse_integer(name[9:])
     return signal.Signals.__members__.get(name, signal.SIGTERM)
 
 

@@ -18,7 +18,7 @@ class ExecInput:
 
     Attributes:
         sequence: The offset up to which the exec has received input. None: not known, because
-            an earlier agent process wrote them.
+            an earlier agent process has written the input.
     """
 
     def __init__(self) -> None:
@@ -37,11 +37,11 @@ class ExecInput:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    async def close_after_writes(self, then: Callable[[], None]) -> None:
+    async def close_after_writes(self, then: Callable[[], Awaitable[None]]) -> None:
         """Wait for writes in progress, then close the descriptor and call `then`."""
         async with self._lock:
             self.close()
-            then()
+            await then()
 
     async def write(
         self, data: bytes, reopen: Callable[[], Awaitable[int]], sequence: int = 0

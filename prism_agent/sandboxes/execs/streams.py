@@ -295,7 +295,9 @@ async def _new_logs(
     if ring is None:
         return
     try:
-        while True:
+        # Without this bound, an exec that writes faster than the client reads would never be done.
+        end = ring.header().head
+        while position.offset < end:
             outputs, position.offset = ring.read(position.offset)
             if not outputs:
                 return

@@ -196,6 +196,7 @@ class ExecTracker(ExecControl):
         )
         for exec_ in self._table.all():
             self._adopt_exec(exec_)
+            exec_.notify()
             if exec_.record.has_variables and exec_.record.start_time_s < self._created_s:
                 self.variables = None
         self.notify()
@@ -211,6 +212,8 @@ class ExecTracker(ExecControl):
             # If the supervisor still reports it, background processes have its pipes open, or the
             # FORGET request was not handled yet.
             exec_.removed_by_supervisor |= exec_.record.number not in self._reported
+            if exec_.may_wait_for_clients:
+                self._restore_window(exec_)
         elif exec_.record.number in self._reported:
             self._restore_window(exec_)
             self._cpu.watch(exec_)
@@ -225,7 +228,6 @@ class ExecTracker(ExecControl):
             # that if a client still waits for it.
             self._drop(exec_)
             exec_.not_received = True
-            exec_.notify()
         else:
             exec_.lost = True
             self._meter.forget(exec_)
@@ -283,6 +285,8 @@ class ExecTracker(ExecControl):
         for exec_ in self._table.all():
             exec_.session = None  # the next start can have other files
             if not exec_.running:
+                if exec_.header is not None and exec_.header.state >= State.EXITED:
+                    self.settle(exec_)  # `Exec.info` can see the end before it is reported
                 if not self.is_saved:  # readers must not wait for the rest of its output
                     exec_.removed_by_supervisor = True
                     exec_.notify()

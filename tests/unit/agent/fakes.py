@@ -36,6 +36,12 @@ def ring_header(
     return _RING_HEADER.pack(2, protocol.MAGIC, state, *numbers, 2, 0)
 
 
+def set_state(exec_: Exec, state: State) -> None:
+    """Write the state of an exec into its ring, without a report to the agent."""
+    with open(exec_.ring_path, "r+b") as ring:
+        ring.write(ring_header(state))
+
+
 def make_exec(directory: Path, number: int = 1, digest: str = "") -> Exec:
     """Return an exec that has no files yet."""
     record = ExecRecord(
@@ -91,6 +97,8 @@ class Supervisor:
         self.signals: list[tuple[int, int]] = []
         #: The last window of each exec.
         self.windows: dict[int, int] = {}
+        #: The descriptors with which it answers STDIN requests, by exec. CLOSE_STDIN closes them.
+        self.inputs: dict[int, int] = {}
         self.changed = asyncio.Event()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._listener.bind(str(path))
@@ -163,6 +171,12 @@ class Supervisor:
                 self.send(Message(Event.PORTS))
         elif message.kind == Request.WINDOW:
             self.windows[message.exec_number] = message.a
+            self.changed.set()
+        elif message.kind == Request.STDIN:
+            answer = Message(Event.STDIN, message.exec_number).encode()
+            socket.send_fds(self._connection, [answer], [self.inputs[message.exec_number]])
+        elif message.kind == Request.CLOSE_STDIN and message.exec_number in self.inputs:
+            os.close(self.inputs.pop(message.exec_number))
             self.changed.set()
         for each in descriptors:
             os.close(each)

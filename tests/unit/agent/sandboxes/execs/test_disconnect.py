@@ -13,7 +13,7 @@ from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Event, Message, State
 from prism_agent.sandboxes.execs.manager import ExecManager
-from tests.unit.agent.fakes import Supervisor, make_execs
+from tests.unit.agent.fakes import Supervisor, make_execs, set_state
 
 GRACE_S = 0.05
 KILL = sandbox_pb2.ExecStart(argv=["sleep"], on_disconnect=sandbox_pb2.ON_DISCONNECT_KILL)
@@ -106,3 +106,30 @@ async def test_quiet_exec_survives_a_pause_before_its_first_report(
 ) -> None:
     monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", GRACE_S * slack**2)
     assert (await execs.start(sandbox_pb2.ExecStart(argv=["sleep"], inline_result=True))).running
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+async def test_exec_continues_for_a_fast_client_when_a_slow_one_leaves_or_stops_reading(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch, leaves: bool
+) -> None:
+    monkeypatch.setattr(limits, "NOT_READING_GRACE_S", 0)
+    exec_ = await execs.start(KEEP)
+    execs.set_reader_offset(exec_, "slow", 0)
+    execs.set_reader_offset(exec_, "fast", exec_.ring_bytes)
+    if leaves:
+        execs.remove_reader(exec_, "slow")
+    with execs.sending(exec_, "slow", lambda: leaves):
+        await supervisor.until(lambda: 2 * exec_.ring_bytes in supervisor.windows.values())
+
+
+async def test_last_output_of_an_ended_exec_does_not_wait_for_a_client_that_has_left(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the supervisor keeps the exec forever, and its background processes block."""
+    monkeypatch.setattr(limits, "ATTACH_GRACE_S", 0)
+    exec_ = await execs.start(KEEP)
+    execs.set_reader_offset(exec_, "client", 0)
+    set_state(exec_, State.EXITED)
+    exec_.refresh()
+    execs.remove_reader(exec_, "client")
+    await supervisor.until(lambda: protocol.OVERWRITE in supervisor.windows.values())

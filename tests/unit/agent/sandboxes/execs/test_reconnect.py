@@ -14,7 +14,7 @@ from prism_agent import limits
 from prism_agent.guest.supervisor.protocol import Event, Message, State
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_contract.errors import SandboxGoneError
-from tests.unit.agent.fakes import Supervisor
+from tests.unit.agent.fakes import Supervisor, make_execs, set_state
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 #: Number of an exec that an earlier agent started.
@@ -130,3 +130,42 @@ async def test_a_supervisor_that_breaks_its_connection_does_not_escape_the_rate_
     monkeypatch.setattr(limits, "START_TIMEOUT_S", 0.1)
     with pytest.raises(SandboxGoneError, match="does not answer"):
         await execs.connect(supervisor.running, None)
+
+
+@pytest.mark.parametrize("data", [b"", b"input"])
+async def test_input_and_its_end_wait_for_the_connection_of_a_restarted_agent(
+    supervisor: Supervisor, execs: ExecManager, tmp_path: Path, data: bytes
+) -> None:
+    await execs.connect(supervisor.running, None)
+    record = (await execs.start(sandbox_pb2.ExecStart(argv=["cat"], stdin=True))).record
+    execs.detach()
+    restarted = make_execs(tmp_path)
+    reader, supervisor.inputs[record.number] = os.pipe()
+    supervisor.unreported = 1
+
+    async def send_input() -> None:
+        await restarted.write_stdin(restarted.get(record.exec_id), data, len(data))
+        await restarted.close_stdin(restarted.get(record.exec_id))
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(send_input())
+        group.create_task(restarted.connect(supervisor.running, None))
+        await supervisor.until_accepted(2)
+        supervisor.send(Message(Event.UPDATE, record.number, 0, State.RUNNING))
+    await supervisor.until(lambda: not supervisor.inputs)
+    restarted.detach()
+    assert os.read(reader, 100) == data
+    os.close(reader)
+
+
+async def test_clients_learn_of_an_exec_that_was_removed_while_the_connection_broke(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["true"]))
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    changed = exec_.changed
+    set_state(exec_, State.DRAINED)
+    await execs.connect(supervisor.running, None)
+    assert changed.is_set()

@@ -16,7 +16,7 @@ from prism_contract.errors import InvalidArgumentError
         ("", signal.SIGTERM), ("SIGQUIT", signal.SIGQUIT), ("int", signal.SIGINT), ("9", 9),
         ("SIGRTMIN+3", signal.SIGRTMIN + 3), ("SIGRTMIN+99", signal.SIGTERM),
         ("SIGRTMIN", signal.SIGRTMIN), ("0", signal.SIGTERM), ("99", signal.SIGTERM),
-        ("nonsense", signal.SIGTERM),
+        ("nonsense", signal.SIGTERM), ("RTMAX-2", signal.SIGRTMAX - 2),
     ],
 )  # fmt: skip
 def test_stop_signal_is_a_name_or_a_number(text: str, number: int) -> None:

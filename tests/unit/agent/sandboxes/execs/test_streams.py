@@ -9,9 +9,9 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output, State
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow
+from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow, stream_logs
 from prism_contract.errors import SandboxGoneError
-from tests.unit.agent.fakes import RECORD, make_exec, ring_header
+from tests.unit.agent.fakes import RECORD, Supervisor, make_exec, ring_header, set_state
 
 
 async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecManager) -> None:
@@ -75,3 +75,33 @@ def test_consecutive_records_share_a_response_and_known_output_is_skipped() -> N
     assert decoded(outputs, 7) == [(8, OUT, b"g")]
     assert decoded(outputs, 8) == []
     assert decoded([], 0) == []
+
+
+async def test_logs_end_although_an_exec_writes_faster_than_the_client_reads(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["yes"], detach=True))
+
+    def write(count: int) -> None:
+        records = b"".join(RECORD.pack(1, OUT, 1 + each, 0) + b"y" for each in range(count))
+        with open(exec_.ring_path, "r+b") as ring:
+            os.pwrite(ring.fileno(), records, RING_HEADER_BYTES)
+            os.pwrite(ring.fileno(), ring_header(head=len(records)), 0)
+
+    write(1)
+    logs = stream_logs(execs, sandbox_pb2.StreamLogsRequest())
+    assert (await anext(logs)).data == b"y"
+    write(2)
+    assert await anext(logs, None) is None
+
+
+async def test_exec_whose_end_only_a_list_has_seen_is_settled_when_its_sandbox_ends(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["true"]))
+    set_state(exec_, State.DRAINED)
+    assert not exec_.info().running
+    execs.mark_ended()
+    assert exec_.record.settled
