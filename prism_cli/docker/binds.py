@@ -63,6 +63,9 @@ class Bind:
         self._kind = DIRECTORY if os.path.isdir(source) else FILE
         inside = f"{target.rstrip('/')}/"
         self._hidden = {each.removeprefix(inside) for each in others if each.startswith(inside)}
+        variants = {it for each in self._hidden for it in self._local.case_variants(each)}
+        #: Files that the local file system distinguishes from a hidden path, such as BUILD.
+        self._case_variants = variants - self._hidden
         #: The local and the remote file tree after the last copy.
         self._local_state: Tree = {}
         self._remote_state: Tree = {}
@@ -73,6 +76,8 @@ class Bind:
         self._remote_state = {}
 
     def _is_hidden(self, path: str) -> bool:
+        if path in self._case_variants:
+            return False
         # The file system of macOS is case-insensitive: .git and .GIT are the same file.
         return any(path.casefold() == each.casefold() for each in self._hidden)
 

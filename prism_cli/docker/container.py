@@ -450,6 +450,8 @@ class Container:
         self.ports = []
         self.end_ns = time.time_ns()
         self.runs += 1
+        if self.health is not None:
+            self.health.status = "unhealthy"  # as in Docker
         if self.is_out_of_memory:
             self.emit_event("oom")
         self._emit_network_events("disconnect")

@@ -96,6 +96,16 @@ class LocalTree:
             return _read_entry(directory, name)
         return None
 
+    def case_variants(self, path: str) -> set[str]:
+        """Return the other files in the directory of a path whose names differ only in case."""
+        parent, name = posixpath.split(path)
+        with suppress(OSError), self._opened(parent, os.O_DIRECTORY) as directory:
+            names = {each for each in os.listdir(directory) if each.casefold() == name.casefold()}
+            # If a name exists but is not listed, the file system is case-insensitive.
+            if name in names or _read_entry(directory, name) is None:
+                return {posixpath.join(parent, each) for each in names - {name}}
+        return set()
+
     def owner(self, path: str) -> tuple[int, int]:
         """Return the user and the group of a directory."""
         with self._opened(path) as descriptor:

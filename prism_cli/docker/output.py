@@ -18,7 +18,7 @@ STDERR: Final = 2
 _LOG_BYTES_MAX: Final = 16 * MIB
 #: The memory overhead of a piece, in addition to its data.
 _PIECE_BYTES: Final = 150
-#: Maximum number of pieces queued for one client. Beyond it, the container blocks, as in Docker.
+#: Maximum number of pieces queued for an attached client. Then the container blocks, as in Docker.
 _QUEUED_MAX: Final = 8
 
 
@@ -28,6 +28,11 @@ class Piece(NamedTuple):
     stream: int
     data: bytes
     time_ns: int
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the piece needs."""
+        return len(self.data) + _PIECE_BYTES
 
 
 def frame(stream: int, data: bytes, *, has_terminal: bool) -> bytes:
@@ -73,10 +78,15 @@ def last_lines(pieces: list[Piece], count: int) -> list[Piece]:
 
 
 class Reader:
-    """The queue of output for one client."""
+    """The queue of output for one client.
 
-    def __init__(self) -> None:
+    Args:
+        backlog_bytes: The queue can always hold this much output without blocking the container.
+    """
+
+    def __init__(self, backlog_bytes: int) -> None:
         self._queue: deque[Piece] = deque()
+        self._free_bytes = backlog_bytes
         self._has_ended = False
         self._has_back_pressure = True
         self._not_empty = asyncio.Event()
@@ -87,8 +97,9 @@ class Reader:
         if self._has_ended:
             return
         self._queue.append(piece)
+        self._free_bytes -= piece.memory_bytes
         self._not_empty.set()
-        while len(self._queue) > _QUEUED_MAX and self._has_back_pressure:
+        while len(self._queue) > _QUEUED_MAX and self._free_bytes < 0 and self._has_back_pressure:
             self._not_full.clear()
             await self._not_full.wait()
 
@@ -107,7 +118,9 @@ class Reader:
         while self._queue or not self._has_ended:
             if self._queue:
                 self._not_full.set()
-                yield self._queue.popleft()
+                piece = self._queue.popleft()
+                self._free_bytes += piece.memory_bytes
+                yield piece
             else:
                 self._not_empty.clear()
                 await self._not_empty.wait()
@@ -134,9 +147,9 @@ class Output:
         """Keep a piece, and give it to all readers."""
         piece = Piece(stream, data, time.time_ns())
         self.log.append(piece)
-        self._log_bytes += len(data) + _PIECE_BYTES
+        self._log_bytes += piece.memory_bytes
         while self._log_bytes > _LOG_BYTES_MAX:
-            self._log_bytes -= len(self.log.popleft().data) + _PIECE_BYTES
+            self._log_bytes -= self.log.popleft().memory_bytes
         for reader in list(self._readers):
             await reader.put(piece)
 
@@ -153,9 +166,13 @@ class Output:
             reader.end()
 
     @contextmanager
-    def reading(self) -> Iterator[Reader]:
-        """Yield a reader for the output from now until the end of this or the next run."""
-        reader = Reader()
+    def reading(self, *, is_log: bool = False) -> Iterator[Reader]:
+        """Yield a reader for the output from now until the end of this or the next run.
+
+        In Docker, a client that follows the log does not block the container, so programs often
+        stop reading without closing the connection. Such a reader can be a whole log behind.
+        """
+        reader = Reader(_LOG_BYTES_MAX if is_log else 0)
         self._readers.add(reader)
         try:
             yield reader

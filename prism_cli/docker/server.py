@@ -114,7 +114,9 @@ async def _wait_for_signal(variables: dict[str, str]) -> int:
     stopped = asyncio.Event()
     for number in _SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    pairs = " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
+    # For Docker's clients, an empty variable is the same as a missing one.
+    exported = variables | dict.fromkeys(_REMOVED_VARIABLES, "")
+    pairs = " ".join(f"{name}={shlex.quote(value)}" for name, value in exported.items())
     sys.stdout.write(f"export {pairs}\n")
     sys.stdout.flush()
     print_message("run this line in the shell of your program; Ctrl-C removes all its containers")

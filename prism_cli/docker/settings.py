@@ -330,8 +330,10 @@ class ContainerSettings:
             raise refuse("the network of another container", _SANDBOXES_NOT_SHARED)
         if body.get("NetworkDisabled", False):
             return {"none": []}
-        networks: dict[str, list[str]] = {mode or "default": []}
         endpoints = body.part("NetworkingConfig").part("EndpointsConfig")
+        # As in Docker, endpoints replace the default network, which is not internal.
+        is_replaced = bool(endpoints.raw) and mode in ("", "default", "bridge")
+        networks: dict[str, list[str]] = {} if is_replaced else {mode or "default": []}
         networks |= {name: read_aliases(endpoints.part(name)) for name in endpoints.raw}
         return {"bridge" if name == "default" else name: each for name, each in networks.items()}
 

@@ -24,7 +24,7 @@ from prism_cli.docker.health import Health
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.networks import Network
 from prism_cli.docker.output import STDOUT, Output
-from prism_cli.docker.routes import archives, builds, containers, images  # noqa: F401
+from prism_cli.docker.routes import archives, builds, containers, images, streams  # noqa: F401
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import NotFoundError, PrismError
 
@@ -246,3 +246,93 @@ async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) 
                 await bind.pull(AsyncMock())
         await bind.pull(AsyncMock())
     assert file.read_bytes() == b"result"
+
+
+@pytest.mark.parametrize("mode", ["", "default", "bridge", "inner"])
+async def test_a_container_with_only_an_internal_endpoint_reaches_no_other_machine(
+    engine: Engine, mode: str
+) -> None:
+    engine.template.spec.network.allow_dns.add()
+    engine.networks.add(Network("inner", is_internal=True))
+    container = await _create(
+        engine,
+        HostConfig={"NetworkMode": mode},
+        NetworkingConfig={"EndpointsConfig": {"inner": {}}},
+    )
+    failure = PrismError("full")
+    with patch.object(Box, "create", side_effect=failure) as create, pytest.raises(DockerError):
+        await container.start()
+    assert not create.call_args.args[1].spec.network.allow_dns
+
+
+async def _run(container: Container, *output: bytes) -> None:
+    """Let a container print these pieces and exit."""
+    messages = [*(pb.ExecOutput(stream=STDOUT, data=each) for each in output), pb.ExecExit()]
+    container.box = box = AsyncMock()
+    box.push.return_value = []
+    box.pull_mounts_at_exit.return_value = []
+    box.start_exec.return_value = Mock(receive=AsyncMock(side_effect=messages))
+    with patch("prism_cli.docker.container.PortForwarder", return_value=Mock(serve=AsyncMock())):
+        await container.start()
+        await container.wait_for(lambda: container.runs > 0)
+
+
+async def test_a_container_that_has_ended_is_unhealthy(engine: Engine) -> None:
+    container = await _create(engine, Healthcheck={"Test": ["CMD", "a"]})
+    await _run(container)
+    details = await _ask(engine, f"GET /containers/{container.id}/json")
+    assert details["State"]["Health"]["Status"] == "unhealthy"
+
+
+async def test_a_client_that_stops_reading_the_log_does_not_block_the_container(
+    engine: Engine, slack: float
+) -> None:
+    container = await _create(engine)
+    container.status = "running"
+    has_begun = asyncio.Event()
+    call = Mock(
+        text=lambda _: "",
+        flag=lambda name: name in ("stdout", "follow"),
+        begin=lambda _: has_begun.set(),
+        write=_hang,
+        cancel_on_disconnect=lambda work: work,
+    )
+    engine.spawn(streams.logs(engine, call, container.id))
+    await has_begun.wait()
+    container.status = "exited"
+    await asyncio.wait_for(_run(container, *[b"line\n"] * 20), 2 * slack)
+
+
+async def test_the_output_that_waits_for_a_follower_of_the_log_is_limited() -> None:
+    output = Output()
+    with output.reading(is_log=True) as reader:
+        adding = asyncio.gather(*(output.add(STDOUT, it) for it in [bytes(1 << 20)] * 17))
+        await asyncio.wait([adding], timeout=0.01)
+        assert not adding.done()
+        pieces = aiter(reader)
+        await anext(pieces)
+        await anext(pieces)
+        await adding
+
+
+async def test_a_name_conflict_creates_no_volume(engine: Engine) -> None:
+    name = (await _create(engine)).name
+    body = json.dumps({"Image": "other", "HostConfig": {"Binds": ["data:/data"]}}).encode()
+    with (
+        patch("prism_cli.docker.routes.containers.ensure_volume") as ensure_volume,
+        pytest.raises(DockerError, match="Conflict"),
+    ):
+        await _ask(engine, "POST /containers/create", body, name=name)
+    ensure_volume.assert_not_called()
+
+
+async def test_a_nested_mount_hides_no_other_file_whose_name_differs_in_case(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "BUILD").touch()
+    is_same_file = (tmp_path / "build").exists()  # as on macOS
+    connection = Mock(call=AsyncMock(side_effect=[None, NotFoundError("empty")]))
+    bind = Bind(connection, pb.Sandbox(), str(tmp_path), "/app", ["/app/build"])
+    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)) as run_copy:
+        await bind.push()
+    assert run_copy.call_count == (1 if is_same_file else 2)  # the directory, and the file

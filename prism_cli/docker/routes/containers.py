@@ -82,12 +82,13 @@ async def create(engine: Engine, call: Call) -> None:
     container = Container(
         engine.context, name, settings, (reference, image.digest, image.size_bytes)
     )
+    _check_name(engine, container.name)
     for network, aliases in settings.networks.items():
         container.join(engine.networks.find(network), aliases)
     for mount in settings.mounts:
         if mount.kind == "volume" and not mount.is_anonymous:
             await ensure_volume(engine, mount.source, mount.labels)
-    _check_name(engine, container.name)
+    _check_name(engine, container.name)  # another request may have taken it meanwhile
     engine.add(container)
     container.emit_event("create")
     for warning in settings.warnings:

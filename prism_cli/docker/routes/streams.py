@@ -110,7 +110,7 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
                 async for piece in reader:
                     await send(to_lines([piece]))
 
-    with container.output.reading() as reader:
+    with container.output.reading(is_log=True) as reader:
         pieces = list(container.output.log)
         follows = call.flag("follow") and container.status in ("running", "paused")
         if not follows:
