@@ -76,10 +76,13 @@ def _retention_of(sandbox: pb.Sandbox) -> timedelta:
 async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s: int) -> None:
     """Change for how long a sandbox is kept while it is paused, also if it is paused now."""
     label = retention_label(retention_s)
-    if sandbox.state == pb.SANDBOX_STATE_READY or not sandbox.HasField("expire_time"):
+    pause_time = to_datetime(sandbox.expire_time) - _retention_of(sandbox)
+    start = max(to_datetime(sandbox.create_time), to_datetime(sandbox.ready_time))
+    # If another API has paused the sandbox, its expiry time is still the end of its timeout.
+    is_retained = sandbox.HasField("expire_time") and pause_time > start - _CLOCK_SKEW_TOLERANCE
+    if sandbox.state == pb.SANDBOX_STATE_READY or not is_retained:
         await AsyncSandbox(connection, sandbox).update(labels=label)
         return
-    pause_time = to_datetime(sandbox.expire_time) - _retention_of(sandbox)
     await _set_expiration(connection, sandbox, pause_time + timedelta(seconds=retention_s), label)
 
 
@@ -90,11 +93,12 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
     # Extend the TTL before the pause, because it may be about to end. If the sandbox pauses at its
     # timeout, set the TTL after the pause instead: its TTL is long enough, and `Pauser` would undo
     # an earlier change.
-    pauses_at_timeout = bool(read_record(sandbox.spec.labels).pause_s)
+    record = read_record(sandbox.spec.labels)
+    pauses_at_timeout = bool(record.pause_s)
     if not pauses_at_timeout:
         await _set_expiration(connection, sandbox, end)
     to_disk = keeps_memory and sandbox.can_save_memory
-    if to_disk and not read_record(sandbox.spec.labels).wakes:
+    if to_disk and not record.wakes:
         # As in E2B, only `connect` may resume the sandbox.
         await handle.update(labels=dict([NO_WAKE]))
     try:
@@ -107,7 +111,9 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
             await _set_expiration(connection, sandbox, old_end)
         raise
     if pauses_at_timeout:
-        await _set_expiration(connection, sandbox, end)
+        # The next run gets a new timeout, not the remainder of the one that a client has set.
+        labels = end_label(0) if record.end_s > time.time() else None
+        await _set_expiration(connection, sandbox, end, labels)
 
 
 def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:

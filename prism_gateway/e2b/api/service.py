@@ -16,7 +16,8 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_client.aio.watching import condition_of, wait_until
+from prism_contract.errors import REPEAT, InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_contract.regions import HERE
@@ -164,6 +165,15 @@ class SandboxApi:
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
         sandbox = await get_after_move(connection, request.path_params["id"])
+        if _is_pausing(sandbox):
+            # The cluster refuses a start until the stop has finished.
+            await wait_until(
+                connection,
+                sandbox,
+                pb.SANDBOX_STATE_STOPPED,
+                is_enough=lambda it: not _is_pausing(it),
+            )
+            sandbox = await get_after_move(connection, sandbox.id)
         if auto_pause not in (None, bool(read_record(sandbox.spec.labels).pause_s)):
             raise InvalidArgumentError(
                 "autoPause: cannot change; choose it when you create a sandbox", field="autoPause"
@@ -202,7 +212,8 @@ class SandboxApi:
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        if sandbox.state in PAUSED_STATES and not read_record(sandbox.spec.labels).pause_s:
+        is_paused = sandbox.state in PAUSED_STATES or _is_pausing(sandbox)
+        if is_paused and not read_record(sandbox.spec.labels).pause_s:
             # The timeout would replace the retention period, and delete the paused sandbox.
             raise not_running(sandbox)
         await set_timeout_deadline(
@@ -290,6 +301,11 @@ class SandboxApi:
         ):
             measured = []  # there are only measurements of the present
         return JSONResponse(measured)
+
+
+def _is_pausing(sandbox: pb.Sandbox) -> bool:
+    """Return whether a sandbox is being stopped or saved, and will not start again by itself."""
+    return sandbox.state == pb.SANDBOX_STATE_STOPPING and condition_of(sandbox).retry != REPEAT
 
 
 def _fork_failure(error: PrismError) -> dict[str, Any]:

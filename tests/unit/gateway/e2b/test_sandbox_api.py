@@ -41,8 +41,11 @@ async def ask(sandbox: pb.Sandbox, call: str, body: bytes = b"") -> Any:
     return json.loads(send.call_args.args[0]["body"] or "null")
 
 
-async def test_a_timeout_does_not_shorten_the_retention_of_a_paused_sandbox() -> None:
-    paused = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_PAUSED)
+@pytest.mark.parametrize("state", [pb.SANDBOX_STATE_PAUSED, pb.SANDBOX_STATE_STOPPING])
+async def test_a_timeout_does_not_shorten_the_retention_of_a_paused_sandbox(
+    state: pb.SandboxState,
+) -> None:
+    paused = pb.Sandbox(id=ID, state=state)
     with pytest.raises(NotFoundError, match="a running sandbox"):
         await ask(paused, f"POST {PATH}/timeout", b'{"timeout": 1}')
 
@@ -55,6 +58,49 @@ async def test_connect_does_not_stop_a_sandbox_that_another_client_may_have_star
     monkeypatch.setattr(service, "may_run_programs", AsyncMock())
     await ask(pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED), f"POST {PATH}/connect")
     assert [call[0] for call in handle.method_calls] == ["start"]
+
+
+async def test_connect_during_a_pause_waits_for_it_and_starts_the_sandbox(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPING)
+
+    async def wait_until(*_: object, **__: object) -> None:
+        sandbox.state = pb.SANDBOX_STATE_STOPPED
+
+    handle = AsyncMock()
+    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "wait_until", wait_until)
+    await ask(sandbox, f"POST {PATH}/connect")
+    assert [call[0] for call in handle.method_calls] == ["start"]
+
+
+async def test_a_shorter_retention_does_not_delete_a_sandbox_that_another_api_has_stopped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED)
+    sandbox.create_time.GetCurrentTime()
+    sandbox.expire_time.FromSeconds(sandbox.create_time.seconds + 7200)
+    connection = AsyncMock()
+    await lifecycle.set_retention(connection, sandbox, 86_400)
+    connection.call.assert_not_called()
+
+
+async def test_a_timeout_that_a_client_has_set_ends_with_the_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
+    sandbox.spec.labels.update(Record(pause_s=3600).to_labels() | end_label(time.time() + 60))
+    connection = AsyncMock()
+    await lifecycle.pause(connection, sandbox, keeps_memory=True)
+    sandbox.spec.labels.update(connection.call.call_args.args[1].labels)
+    sandbox.ready_time.GetCurrentTime()
+    end = lifecycle.timeout_end_of(sandbox)
+    assert end is not None
+    assert end.timestamp() >= sandbox.ready_time.seconds + 3600
 
 
 async def test_a_description_invents_no_internet_access_and_no_expiry(
