@@ -15,7 +15,7 @@ from prism_contract.names import shorten
 from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
-from prism_gateway.e2b.envd.owners import chown_to_user, make_directories, may_write
+from prism_gateway.e2b.envd.owners import chown_to_user, prepare_write
 from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.hosts import Headers
 from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
@@ -94,9 +94,8 @@ async def _write(
     if not path:
         raise InvalidArgumentError("path: missing", field="path")
     path = await call.resolve(path)
-    directory = await make_directories(call, posixpath.dirname(path))
     # Where only root may write, the file gets its owner afterwards.
-    needs_root = not await may_write(call, path, directory)
+    needs_root = not await prepare_write(call, path)
     first = pb.WriteFileRequest(
         sandbox=call.sandbox,
         path=path,

@@ -4,6 +4,7 @@ E2B's own `envd` runs as root, and makes the user of the request the owner of ne
 clients write to paths such as `/app/main.py`.
 """
 
+import posixpath
 import stat
 from typing import Final
 
@@ -32,6 +33,21 @@ async def make_directories(call: SandboxCall, path: str) -> pb.FileInfo:
         call: The E2B request, with its sandbox, user and connection.
         path: The path, as `resolve` has returned it.
     """
+    return await _make_as_user(call, path) or await _make_as_root(call, path)
+
+
+async def prepare_write(call: SandboxCall, path: str) -> bool:
+    """Create the parent directories of a file. Return whether the user can certainly write it."""
+    parent = posixpath.dirname(path)
+    if directory := await _make_as_user(call, parent):
+        return await may_write(call, path, directory)
+    # The user may be unable to reach even a directory of its own, such as one in /root.
+    await _make_as_root(call, parent)
+    return False
+
+
+async def _make_as_user(call: SandboxCall, path: str) -> pb.FileInfo | None:
+    """Find or create a directory with the permissions of the user; None if they are not enough."""
     info: pb.FileInfo
     # Stat first: the directory usually exists, and a write would add a step to the sandbox's
     # history.
@@ -49,10 +65,17 @@ async def make_directories(call: SandboxCall, path: str) -> pb.FileInfo:
     except PrismError as error:
         if error.reason != _DENIED:
             raise
-        # If this fails, the next call says why.
-        await _run_as_root(call, "/bin/sh", "-c", _MAKE_DIRECTORY_SCRIPT, _owner(call.user), path)
-        request.user = ""
-        info = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        return None
+    return info
+
+
+async def _make_as_root(call: SandboxCall, path: str) -> pb.FileInfo:
+    # If this fails, the next call says why.
+    await _run_as_root(call, "/bin/sh", "-c", _MAKE_DIRECTORY_SCRIPT, _owner(call.user), path)
+    request = pb.MakeDirectoryRequest(sandbox=call.sandbox, path=path, parents=True)
+    info: pb.FileInfo = await call.connection.call(
+        lambda stubs: stubs.sandboxes.MakeDirectory, request
+    )
     return info
 
 

@@ -4,7 +4,7 @@ from prism.volume.v1 import volume_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.names import shorten
+from prism_contract.names import shorten, validate_name
 
 
 def public_id(project: str, name: str) -> str:
@@ -13,8 +13,16 @@ def public_id(project: str, name: str) -> str:
 
 
 def project_of(volume_id: str) -> str:
-    """Return the project of a volume; empty means the default project."""
-    return volume_id.rpartition(".")[0]
+    """Return the project of a volume; empty means the default project.
+
+    Raises:
+        NotFoundError: The id does not begin with a valid name.
+    """
+    project = volume_id.rpartition(".")[0]
+    try:
+        return project and validate_name(project, "project")
+    except InvalidArgumentError:
+        raise NotFoundError(f"volume {shorten(volume_id)} was not found") from None
 
 
 async def find_volume(connection: Connection, volume_id: str) -> pb.Volume:

@@ -8,10 +8,16 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.models import FileEvent
-from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
-from prism_gateway.e2b.envd import filesystem, owners, watchers
+from prism_contract.errors import (
+    AlreadyExistsError,
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+)
+from prism_gateway.e2b.envd import file_contents, filesystem, owners, watchers
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.volumes import contents
+from prism_gateway.hosts import Headers
 
 DIRECTORY = pb.FileInfo(path="/a", type=pb.FILE_TYPE_DIRECTORY, owner="user", mode=0o555)
 
@@ -46,6 +52,19 @@ async def test_a_link_to_a_directory_counts_as_an_existing_directory() -> None:
 
 async def test_only_root_can_write_to_a_read_only_directory() -> None:
     assert not await owners.may_write(call_with(), "/a/b", DIRECTORY)
+
+
+async def test_root_writes_to_a_directory_that_its_owner_cannot_reach(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    denied = PrismError("denied", reason="FILE_EACCES")
+    own = pb.FileInfo(path="/root/a", type=pb.FILE_TYPE_DIRECTORY, owner="user", mode=0o755)
+    write = AsyncMock(return_value=pb.FileInfo(path="/root/a/b"))
+    monkeypatch.setattr(owners, "AsyncSandbox", lambda *_: AsyncMock())
+    monkeypatch.setattr(file_contents, "write_file", write)
+    call = call_with(denied, denied, own)
+    await file_contents.upload(call, "/root/a/b", Headers([]), AsyncMock())
+    assert write.call_args.args[1].user == ""
 
 
 async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:

@@ -9,6 +9,7 @@ from prism.volume.v1.volume_pb2 import Volume
 
 from prism_contract.errors import NotFoundError
 from prism_gateway.e2b.volumes import host
+from prism_gateway.e2b.volumes.names import project_of
 from prism_gateway.e2b.volumes.service import Volumes
 
 VOLUME = Volume(id="vol-1", name="data")
@@ -23,6 +24,12 @@ async def test_an_id_of_another_project_does_not_name_the_callers_volume(method:
     [route] = (it for it in routes if it.path == "/volumes/{id}" and method in (it.methods or ()))
     with pytest.raises(NotFoundError):
         await route.endpoint(Mock(path_params={"id": "staging.data"}, query_params={}, scope={}))
+
+
+@pytest.mark.parametrize("volume_id", ["é.data", "a\n.data"])
+def test_an_invalid_project_in_an_id_is_not_sent_to_the_cluster(volume_id: str) -> None:
+    with pytest.raises(NotFoundError):
+        project_of(volume_id)
 
 
 @pytest.mark.parametrize(
