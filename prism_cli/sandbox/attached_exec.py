@@ -66,7 +66,8 @@ class AttachedExec:
         start: The command to start, or None to attach to `exec_id`.
         exec_id: The exec to attach to.
         stdin: Whether to send standard input.
-        forward_signals: Whether signals go to the command. If not, they end this process only.
+        forward_signals: Whether signals go to the command. If not, they end this process only, and
+            so does an error while writing the output.
         terminal: The local terminal, if the command has a terminal. With `stdin`, it is in raw mode
             while the command runs, so keys such as Ctrl-C go to the command as bytes. A signal from
             another source then ends only this process.
@@ -94,7 +95,7 @@ class AttachedExec:
         )
         self._terminal = terminal
         self._raw_terminal = terminal if stdin else None
-        self._forward_signals = forward_signals and self._raw_terminal is None
+        self._forward_signals = forward_signals
         self._detach_keys = DetachKeys() if self._raw_terminal and can_detach else None
         self._can_detach = can_detach
         self._is_detaching = False
@@ -121,7 +122,8 @@ class AttachedExec:
         Raises:
             PrismError: The exit status is not known.
             SignalExitError: A signal ended this process, but not the command.
-            OSError: The output cannot be written, as with a closed pipe; the command got SIGPIPE.
+            OSError: The output cannot be written, as with a closed pipe. With `forward_signals`,
+                the command got SIGPIPE.
         """
         try:
             with self._signal_handlers():
@@ -196,7 +198,8 @@ class AttachedExec:
             try:
                 write_all(2 if received.stream == pb.OUTPUT_STREAM_STDERR else 1, received.data)
             except OSError:
-                self._send_sigpipe()
+                if self._forward_signals:
+                    self._send_sigpipe()
                 raise
         return received
 
@@ -304,7 +307,9 @@ class AttachedExec:
 
         SIGQUIT (Ctrl-\) always ends this process only, and leaves the command running.
         """
-        is_forwarded = self._forward_signals and number != QUIT_SIGNAL
+        is_forwarded = (
+            self._forward_signals and self._raw_terminal is None and number != QUIT_SIGNAL
+        )
         if is_forwarded and self._stream.is_connected:
             self._loop.submit(self._stream.send_signal(number))
             return
@@ -327,10 +332,9 @@ def _with_region(client: Client, sandbox: str) -> str:
     return client.connection.name_of(pb.Sandbox(name=sandbox))
 
 
-def explain_output_only(client: Client, sandbox: str, exec_id: str) -> None:
+def explain_output_only(client: Client, sandbox: str, info: pb.ExecInfo) -> None:
     """Say how to type into a command that is running. Without input, a shell seems to hang."""
-    request = pb.GetExecRequest(sandbox=sandbox, exec_id=exec_id)
-    info = client.call(lambda stubs: stubs.sandboxes.GetExec, request)
+    exec_id = info.exec_id
     if info.running:
         text = f"exec {exec_id} is running; this shows its output, and Ctrl-C leaves it running"
         if info.has_terminal:

@@ -14,6 +14,7 @@ from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, as_data, format_age, write_data, write_list
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.enums import enum_name
+from prism_client.sync.client import Client
 
 #: Characters of a destination in the table. A longer one loses its start, so that the other columns
 #: stay visible.
@@ -73,11 +74,11 @@ def connections(
         print_message(f"the log had no room for {' and '.join(parts)}")
     if settings.format is Format.TABLE and any(each.allow_option for each in log.connections):
         get = pb.GetSandboxRequest(sandbox=name)
-        network = call(settings, lambda stubs: stubs.sandboxes.GetSandbox, get).spec.network
-        if options := missing_options(log.connections, network):
-            region = settings.client_config().region
-            command_line = allow_command(f"{region}/{name}" if region else name, options)
-            print_message(f"to allow what was refused: {command_line}")
+        with Client(settings.client_config()) as client:
+            sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, get)
+            full_name = client.connection.name_of(sandbox)
+        if options := missing_options(log.connections, sandbox.spec.network):
+            print_message(f"to allow what was refused: {allow_command(full_name, options)}")
 
 
 def _destination(connection: pb.Connection) -> str:

@@ -181,7 +181,8 @@ def exec_(
     with Client(settings.client_config()) as client:
         attached = AttachedExec(client, name, start, stdin=interactive, terminal=terminal)
         if not detach:
-            raise typer.Exit(run_attached(attached, argv, f"exec {name}", shows_usage=usage))
+            caller = f"exec {client.connection.name_of(sandbox_pb2.Sandbox(name=name))}"
+            raise typer.Exit(run_attached(attached, argv, caller, shows_usage=usage))
         exec_id = attached.start_detached()
     write_change(settings.format, {"exec_id": exec_id}, exec_id)
 
@@ -245,8 +246,13 @@ def attach(
     terminal = local_terminal(tty)
     with Client(settings.client_config()) as client:
         exec_id = exec_id or (_newest_terminal(client, name) if tty else "main")
-        if not interactive:
-            explain_output_only(client, name, exec_id)
+        if tty or not interactive:
+            request = sandbox_pb2.GetExecRequest(sandbox=name, exec_id=exec_id)
+            info = client.call(lambda stubs: stubs.sandboxes.GetExec, request)
+            if not interactive:
+                explain_output_only(client, name, info)
+            if not info.has_terminal:
+                terminal = None
         attached = AttachedExec(
             client,
             name,

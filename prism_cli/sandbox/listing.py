@@ -93,12 +93,15 @@ class Listing:
             run(self._check_node())
         if not follow:
             self._list()
+            is_filtered = self._labels or self._states or self._node
             write_list(
                 self._output,
                 self._sorted(),
                 self._columns,
                 lambda sandbox: sandbox.name,
-                empty="no sandboxes; create one: prismctl create",
+                empty="no sandbox matches"
+                if is_filtered
+                else "no sandboxes; create one: prismctl create",
             )
         elif self._output is Format.TABLE and sys.stdout.isatty():
             self._write_live_table()
@@ -211,7 +214,12 @@ class Listing:
                 if before is None or before.revision != sandbox.revision:
                     yield sandbox
             for missing in known.values():
-                yield pb.Sandbox(id=missing.id, name=missing.name, state=pb.SANDBOX_STATE_DELETED)
+                yield pb.Sandbox(
+                    id=missing.id,
+                    name=missing.name,
+                    project=missing.project,
+                    state=pb.SANDBOX_STATE_DELETED,
+                )
 
     def _pop_region(self, region: Region) -> dict[str, pb.Sandbox]:
         """Remove the sandboxes of a region from the list, and return them by id."""
@@ -239,6 +247,7 @@ class Listing:
         def write_line(cells: Iterable[str]) -> None:
             padded = (f"{cell:<{width}}" for cell, width in zip(cells, widths, strict=True))
             sys.stdout.write("  ".join(padded).rstrip() + "\n")
+            sys.stdout.flush()
 
         def write_titles() -> None:
             if widths:
@@ -254,7 +263,6 @@ class Listing:
 
         for sandbox in self._changes(write_titles):
             write_line(*table_rows([sandbox], self._columns))
-            sys.stdout.flush()
 
     def _write_live_table(self) -> None:
         """Draw the table in place, several times a second so that the ages are current."""

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import sys
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -28,11 +28,11 @@ from prism_contract.numerals import parse_integer
 from prism_contract.regions import tag_of_region, tag_of_sandbox
 
 #: Port numbers have 16 bits. A larger number is refused.
-_PORT_MAX = 65_535
+_PORT_MAX: Final = 65_535
 #: One command forwards at most this many ports of a sandbox. More are a usage error.
-_PORTS_MAX = 64
+_PORTS_MAX: Final = 64
 #: Timeout for checking whether a program listens on a port. The check normally takes milliseconds.
-_CHECK_TIMEOUT_S = 1.0
+_CHECK_TIMEOUT_S: Final = 1.0
 
 
 def parse_ports(text: str) -> tuple[int, int]:

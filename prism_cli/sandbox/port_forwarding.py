@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -26,7 +27,7 @@ from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, PrismError
 
 #: The listen backlog. A browser opens a few connections at a time, but a load test opens many.
-_BACKLOG = 256
+_BACKLOG: Final = 256
 
 
 def forward_ports(

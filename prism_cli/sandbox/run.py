@@ -81,14 +81,14 @@ def run(
     The sandbox is also removed if the command fails or is interrupted. prismctl ends with the exit
     status of the command.
     """
-    if not argv and given["image"] == "host":
+    if not argv and given["image"] == "host" and snapshot is None:
         raise typer.BadParameter(
             "name a command, or choose an image that has one of its own: --image IMAGE",
             param_hint="COMMAND",
         )
     given["idle_timeout"] = given["idle_timeout"] or _IDLE_TIMEOUT_S
     request = make_request(name, **given)
-    if snapshot:
+    if snapshot is not None:
         # Imported here, because most runs do not need it.
         from prism_cli.sandbox.create.start import apply_snapshot_option
 

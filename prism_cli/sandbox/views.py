@@ -315,7 +315,7 @@ def describe_progress(sandbox: pb.Sandbox) -> str:
     if sandbox.reason == PULLING_IMAGE:
         progress = f"  {_bar(sandbox.message)}{sandbox.message}"
         images = (sandbox.spec.image, *(each.image for each in sandbox.spec.mounts if each.image))
-        return f"{sandbox.name}: pulling {', '.join(images)}{progress}".rstrip()
+        return f"{sandbox.name}: pulling {', '.join(filter(None, images))}{progress}".rstrip()
     if sandbox.state == pb.SANDBOX_STATE_PENDING and sandbox.message:
         return f"{sandbox.name}: PENDING, {sandbox.message}"
     return f"{sandbox.name}: {state_of(sandbox)}{node}"

@@ -274,3 +274,33 @@ def test_run_warns_only_about_a_sandbox_that_may_remain(inline: Run, fake: FakeP
     assert inline("run", "exit", "0").stderr == b""
     fake.at_create["region"] = "west"
     assert inline("run", "--name", "job", "exit", "0").stderr.endswith(b"prismctl rm west/job\n")
+
+
+@pytest.mark.parametrize(("options", "signals"), [((), []), (("-i",), [signal.SIGPIPE])])
+def test_a_closed_pipe_of_attach_ends_the_command_only_with_the_option_i(
+    inline: Run,
+    fake: FakePrism,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    signals: list[int],
+) -> None:
+    inline("exec", "-d", "web", "wait")
+    write = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    monkeypatch.setattr("prism_cli.sandbox.attached_exec.write_all", write)
+    inline("sandbox", "attach", *options, "web", "ex-1", status=125)
+    assert [each.signal for each in fake.requests("KillExec")] == signals
+
+
+def test_attach_leaves_the_terminal_alone_if_the_command_has_none(
+    inline: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    terminal = Mock(size=lambda: (9, 9))
+    inline("exec", "-d", "web", "exit", "7")
+    monkeypatch.setattr("prism_cli.sandbox.exec.local_terminal", lambda _: terminal)
+    inline("sandbox", "attach", "-it", "web", "ex-1", status=7)
+    terminal.enter_raw.assert_not_called()
+
+
+def test_run_refuses_an_empty_snapshot_name(inline: Run, fake: FakePrism) -> None:
+    assert b"--snapshot" in inline("run", "--snapshot", "", "exit", "0", status=125).stderr
+    assert not fake.requests("CreateSandbox")

@@ -155,3 +155,20 @@ def test_the_names_of_services_include_their_region(
     monkeypatch.setattr("prism_cli.sandbox.create.compose.start_project", start)
     (tmp_path / "compose.yaml").write_text("name: a\nservices: {web: {image: nginx}}")
     assert inline("create", "--compose", str(tmp_path)).stdout == b"west/web\n"
+
+
+def test_a_file_can_turn_off_what_the_environment_turns_on(inline: Run, fake: FakePrism) -> None:
+    text = b"- {name: a, repeat_with_network: false}\n- {name: b}"
+    inline("create", "-f", "-", "--no-wait", stdin=text, env={"PRISM_REPEAT_WITH_NETWORK": "1"})
+    sent = fake.requests("BatchCreateSandboxes")[0].requests
+    assert [each.spec.repeat_with_network for each in sent] == [False, True]
+
+
+def test_a_file_with_an_empty_snapshot_name_is_refused(inline: Run) -> None:
+    result = inline("create", "-f", "-", stdin=b"snapshot: ''", status=2)
+    assert b"line 1: snapshot: is empty" in result.stderr
+
+
+def test_the_hint_after_a_failed_wait_includes_the_region(inline: Run, fake: FakePrism) -> None:
+    fake.fail("WatchSandboxes", errors.PrismError("it broke"))
+    assert b"prismctl sandbox info west/web" in inline("create", "west/web", status=1).stderr

@@ -91,8 +91,6 @@ def create(
         raise typer.BadParameter(f"the argument NAME is {name!r} already", param_hint="'--name'")
     if profile and compose is None:
         raise typer.BadParameter("needs --compose", param_hint="'--profile'")
-    if snapshot == "":  # such as an unset variable of a script
-        raise typer.BadParameter("is empty", param_hint="'--snapshot'")
     given |= {"name": name or name_option or "", "args": argv}
     gang = {"all_or_nothing": all_or_nothing, "spread": spread or ""}
     others = {"count": count, "snapshot": snapshot, **gang}
@@ -129,9 +127,9 @@ def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str
     reject_options_with_file(given)
     specs = read_specs(file)
     snapshots = [spec.pop("snapshot", "") for spec in specs]
+    for spec in specs:  # unlike a flag, a key can say "false"
+        spec["reset"] = reset_fields(spec)
     requests = [make_request(**spec, wait_for_node=waits_for_node) for spec in specs]
-    for request, spec in zip(requests, specs, strict=True):  # unlike a flag, a key can say "false"
-        request.spec.reset.extend(reset_fields(spec))
     if any(snapshots):
         start_from_snapshots(settings, zip(requests, snapshots, strict=True))
     create_many(settings, requests, wait)
@@ -147,7 +145,7 @@ def _create(
 ) -> None:
     """Create one sandbox, or `count` identical ones; `gang` has the options for their placement."""
     request = make_request(**given)
-    if snapshot:
+    if snapshot is not None:
         apply_snapshot_option(settings, request, snapshot)
     if count is None:
         for name, value in gang.items():

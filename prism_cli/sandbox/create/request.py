@@ -55,7 +55,8 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         request.spec.start_command.args.extend(args)
     elif request.spec.HasField("start_command") and not given.get("start_command"):
         text = "add --start-command, or a command after --"
-        raise typer.BadParameter(text, param_hint="'--ready-check'")
+        option = "--ready-timeout" if given.get("ready_check") is None else "--ready-check"
+        raise typer.BadParameter(text, param_hint=f"'{option}'")
     return request
 
 

@@ -199,6 +199,8 @@ def _arguments_of(entry: _Entry) -> dict[str, Any]:
             arguments[argument] = read(value)
         except typer.BadParameter as error:
             raise _usage_error(f"{location}: {key}: {error.message}") from None
+    if arguments.get("snapshot") == "":
+        raise _usage_error(f"{entry.locations['snapshot']}: snapshot: is empty")
     if "snapshot" in arguments and "image" in arguments:
         raise _usage_error(
             f"{entry.locations['snapshot']}: snapshot: cannot be combined with image"

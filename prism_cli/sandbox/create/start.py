@@ -57,19 +57,20 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
     If the call is interrupted or fails, the sandbox stays, and a message says how to find it. The
     exception is a sandbox that no node can ever run, which is removed.
     """
-    sandbox = pb.Sandbox()
+    name = ""
     try:
         with Client(settings.client_config()) as client, spinner("creating a sandbox") as show:
             if request.wait_for_quota:
                 sandbox = run(_create_within_quota(client.connection, request, show))
             else:
                 sandbox = create_sandbox(client, request)
+            name = client.connection.name_of(sandbox)
             if wait:
                 sandbox = _wait_until_ready(client, sandbox, request.wait_for_node, show)
-            sandbox.name = client.connection.name_of(sandbox)
+            sandbox.name = name
     except (KeyboardInterrupt, SignalExitError, RemoteError, UnreachableError) as error:
-        if sandbox.id:
-            print_message(f"sandbox {sandbox.name} exists: prismctl sandbox info {sandbox.name}")
+        if name:
+            print_message(f"sandbox {name} exists: prismctl sandbox info {name}")
         elif not isinstance(error, PrismError) or may_have_had_effect(error):
             print_message(
                 "the sandbox may have been created; to get it, repeat the command with "
@@ -139,6 +140,8 @@ async def _show_quota(connection: Connection, show: Callable[[str], None]) -> No
 
 def apply_snapshot_option(settings: Settings, request: pb.CreateSandboxRequest, name: str) -> None:
     """Apply the option --snapshot to the request that the other options have made."""
+    if not name:  # such as an unset variable of a script
+        raise typer.BadParameter("is empty", param_hint="'--snapshot'")
     if request.spec.image:
         raise typer.BadParameter("cannot be combined with --image", param_hint="'--snapshot'")
     start_from_snapshots(settings, [(request, name)])
