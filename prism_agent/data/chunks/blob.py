@@ -196,14 +196,19 @@ class Blob:
         path: The directory. Its name is the id of the blob.
 
     Raises:
-        OSError: The index cannot be read.
-        ValueError: The index is damaged.
+        ValueError: The index is damaged, or is on a bad sector.
+        OSError: The index cannot be read for another reason.
     """
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.id = os.path.basename(path)
-        data = _copy_index(path)
+        try:
+            data = _copy_index(path)
+        except OSError as error:
+            if error.errno not in _DISK_ERRORS:
+                raise
+            raise ValueError("the index is damaged") from error
         if blake3_digest(data) != self.id:
             raise ValueError("the index is damaged")
         self.index = Index(data)

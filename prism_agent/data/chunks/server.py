@@ -418,7 +418,9 @@ def _watch(pid: int, slots: mmap.mmap) -> int:
     last = b""
     silent_s = 0
     while not select.select([process], [], [], 1.0)[0]:
-        last, silent_s = slots[:8], silent_s + 1 if slots[:8] == last else 0
+        heartbeat = slots[:8]
+        silent_s = silent_s + 1 if heartbeat == last else 0
+        last = heartbeat
         if silent_s >= _WATCHDOG_TIMEOUT_S:
             os.kill(pid, signal.SIGKILL)
     os.close(process)

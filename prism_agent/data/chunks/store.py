@@ -65,9 +65,9 @@ class ChunkStore:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._pool, self._blobs, self._tmp = (
-            f"{directory}/{it}" for it in ("pool", "blobs", "tmp")
-        )
+        self._pool = f"{directory}/pool"
+        self._blobs = f"{directory}/blobs"
+        self._tmp = str(directory / "tmp")
         directory.mkdir(mode=0o700, exist_ok=True)
         for path in (self._pool, self._blobs, self._tmp):
             make_directory(path)
@@ -85,7 +85,11 @@ class ChunkStore:
 
     @property
     def used_bytes(self) -> int:
-        """Size of all chunks and indexes. The value is too small until `measure` has finished."""
+        """Size of all chunks and indexes.
+
+        The value is too small until `measure` has finished. It stays too small by the old data
+        that is shared or removed before `measure` reaches it.
+        """
         return max(0, self._used_bytes)
 
     def recover(self) -> None:

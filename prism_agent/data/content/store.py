@@ -67,15 +67,15 @@ class ContentStore:
 
     async def __aenter__(self) -> Self:
         """Recover, and serve the chunk servers. Raises a StartupError."""
+        loop = asyncio.get_running_loop()
         try:
             await run_in_thread(self.recover)
+            self.fetcher.ensure_space = lambda blob_id: self._make_room_for_fetch(loop, blob_id)
+            self.fetcher.__enter__()
         except OSError as error:
             raise StartupError(
                 f"--data-dir: {self.directory}: {error.strerror}: see docs/operations/storage.md"
             ) from None
-        loop = asyncio.get_running_loop()
-        self.fetcher.ensure_space = lambda blob_id: self._make_room_for_fetch(loop, blob_id)
-        self.fetcher.__enter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -65,7 +65,8 @@ def parse_location(text: str, flag: str) -> Location:
         found = Location(url.netloc + url.path)
         if url.scheme in ("http", "https") and url.hostname and url.username is None:
             found = Location(url.path[1:], f"{url.scheme}://{url.netloc}")
-        if (url.scheme == "s3" or found.endpoint) and _NAME.fullmatch(found.name) and not url.query:
+        has_more = url.query or url.fragment
+        if (url.scheme == "s3" or found.endpoint) and _NAME.fullmatch(found.name) and not has_more:
             return found
     # The message omits the URL, which may contain a password.
     raise InvalidArgumentError(

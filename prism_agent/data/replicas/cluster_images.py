@@ -159,7 +159,8 @@ class ClusterImages:
                 request.after_registry = True
                 if error.reason in _NOT_IN_REGISTRY:
                     await self._ask_for_pin(request, may_miss=True)
-                error.message += hint and f"; {hint}"
+                if hint not in error.message:  # all callers of one pull get the same error
+                    error.message += f"; {hint}"
                 raise
         if digest not in ("", image.digest):
             raise replaced_mount(name)
@@ -177,6 +178,7 @@ class ClusterImages:
             try:
                 key = request.SerializeToString()
                 await self._fetches.run(key, lambda _: self._ask_leader(request), lambda _: None)
+                attempts_left = _ATTEMPTS
             except PrismError as error:
                 if may_miss and error.reason == _NOT_FOUND:
                     return error.metadata.get("similar", "")

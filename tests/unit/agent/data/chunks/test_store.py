@@ -1,5 +1,7 @@
 """A store whose disk changes the content of chunks."""
 
+import errno
+import os
 from pathlib import Path
 from unittest.mock import patch
 
@@ -7,6 +9,7 @@ import pytest
 
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.files import open_regular
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Piece
@@ -101,3 +104,18 @@ def test_chunks_that_an_interrupted_draft_has_shared_count_after_a_restart(
     new.recover()
     new.measure()
     assert new.used_bytes == old.used_bytes
+
+
+def test_an_index_on_a_bad_sector_is_fetched_again(tmp_path: Path) -> None:
+    blob = add(store := ChunkStore(tmp_path), b"data")
+    os.link(Path(blob.path, "index"), bad := tmp_path / "bad sector")
+    store.forget_indexes()
+
+    def open_or_fail(path: str, flags: int) -> int:
+        if bad.samefile(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return open_regular(path, flags)
+
+    with patch("prism_agent.data.chunks.blob.open_regular", open_or_fail):
+        assert Fetcher(store, lambda _: [Sender(blob)]).open(blob.id).read(0) == b"data"
+    assert store.used_bytes == blob.index.stored_bytes
