@@ -74,9 +74,11 @@ class Endpoint(asyncio.Protocol):
             self._other = other
             other._other = self
             for side, receiver in ((self, other), (other, self)):
-                if side._buffer:
-                    receiver.transport.write(bytes(side._buffer))
+                # Resume first, because the write can pause this side again.
                 side.transport.resume_reading()
+                if side._buffer and not receiver._closed.done():  # uvloop would raise an error
+                    receiver.transport.write(bytes(side._buffer))
+                    side._buffer.clear()
                 if side._has_received_eof:
                     receiver.transport.close()
                 elif side._closed.done():

@@ -74,11 +74,11 @@ def missing_device() -> str | None:
 def has_ipv6() -> bool:
     """Return whether the node has an IPv6 address that other machines can reach."""
     try:
-        lines = Path("/proc/net/if_inet6").read_text(encoding="ascii").splitlines()
+        lines = Path("/proc/net/if_inet6").read_bytes().splitlines()
     except OSError:
         return False
     # Address, index, prefix length, scope (00: global), flags, device.
-    return any(line.split()[3] == "00" for line in lines)
+    return any(line.split()[3] == b"00" for line in lines)
 
 
 def create(path: Path) -> None:

@@ -142,8 +142,9 @@ enum progress { WAITS, GOES_ON, FAILED };
 
 /* Copies data from one socket to the other. Data that the receiver does not accept stays in the
  * sender's socket. So the relay needs no memory for it, and a slow receiver slows the sender
- * (back-pressure). */
-static enum progress copy(int from, int to, bool *ended, uint64_t *copied_bytes)
+ * (back-pressure). If the sender has failed, its end of file is not forwarded: the receiver would take
+ * the data for complete. */
+static enum progress copy(int from, int to, bool has_failed, bool *ended, uint64_t *copied_bytes)
 {
     static uint8_t buffer[COPY_BYTES];
     for (int i = 0; i < COPIES_MAX; i++) {
@@ -154,7 +155,7 @@ static enum progress copy(int from, int to, bool *ended, uint64_t *copied_bytes)
             return errno == EAGAIN || errno == EINTR ? WAITS : FAILED;
         if (found == 0) {
             *ended = true;
-            return shutdown(to, SHUT_WR) == 0 ? WAITS : FAILED;
+            return !has_failed && shutdown(to, SHUT_WR) == 0 ? WAITS : FAILED;
         }
         ssize_t taken = send(to, buffer, (size_t)found, MSG_NOSIGNAL);
         if (taken < 0)
@@ -168,10 +169,11 @@ static enum progress copy(int from, int to, bool *ended, uint64_t *copied_bytes)
 
 static void copy_both_ways(struct flow *flow)
 {
-    enum progress out = copy(flow->inner, flow->outer, &flow->ended[1], &flow->counts->sent_bytes);
+    enum progress out = copy(flow->inner, flow->outer, false, &flow->ended[1], &flow->counts->sent_bytes);
+    /* Also after a failure: a server that refuses an upload responds, and then resets the connection. */
     enum progress in =
-        out == FAILED ? FAILED : copy(flow->outer, flow->inner, &flow->ended[0], &flow->counts->received_bytes);
-    if (in == FAILED) {
+        copy(flow->outer, flow->inner, out == FAILED, &flow->ended[0], &flow->counts->received_bytes);
+    if (out == FAILED || in == FAILED) {
         close_flow(flow, true);
         return;
     }

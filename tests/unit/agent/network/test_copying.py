@@ -69,3 +69,28 @@ async def test_servers_that_ignore_the_end_of_a_client_keep_no_connection(copyin
     assert await copying.server_reader.read(1) == b"a"
     copying.client.transport.abort()
     await copying.task
+
+
+async def test_data_that_arrive_before_the_copy_do_not_turn_off_back_pressure() -> None:
+    client, client_end = socket.socketpair()
+    server, server_end = socket.socketpair()
+    with client, server:
+        client.setblocking(False)
+        server_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+
+        async def send_what_fits() -> int:
+            sent_bytes = 0
+            for _ in range(30):
+                with contextlib.suppress(BlockingIOError):
+                    sent_bytes += client.send(bytes(100_000))
+                await asyncio.sleep(0)
+            return sent_bytes
+
+        side = await Endpoint.accept(client_end)
+        await send_what_fits()
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(side.copy(server_end))
+            await send_what_fits()
+            later_bytes = await send_what_fits()
+            task.cancel()
+    assert later_bytes == 0

@@ -1,8 +1,10 @@
 """The relay, with a pair of sockets in place of its device, in a network namespace of its own."""
 
+import fcntl
 import os
 import random
 import select
+import signal
 import socket
 import struct
 from collections.abc import AsyncIterator
@@ -15,7 +17,7 @@ import pytest
 
 from prism_agent.linux.network_namespace import enter_new_network_namespace, run_in_new_thread
 from prism_agent.network import relay_process, relay_table, tools
-from prism_agent.network.namespace import ADDRESS, open_check
+from prism_agent.network.namespace import ADDRESS, configure, open_check
 from prism_agent.network.reasons import Rule
 from tests import needs
 
@@ -198,3 +200,49 @@ async def test_programs_and_the_agent_never_share_a_connection_to_the_operators_
     assert not is_accepted(_SYN | _URG, 1)
     assert is_accepted(_SYN, 1)
     assert not is_accepted(_SYN, 0)
+
+
+def _relay_pid(directory: Path) -> int:
+    """Return the id of the process that locks the first byte of the relay's file."""
+    layout = struct.Struct("hhqqi4x")
+    with (directory / "relay").open("r+b") as file:
+        wanted = layout.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
+        return int(layout.unpack(fcntl.fcntl(file, fcntl.F_GETLK, wanted))[-1])
+
+
+async def test_a_program_gets_the_response_of_a_server_that_refuses_its_upload(
+    tmp_path: Path,
+) -> None:
+    needs.networks.check()
+    address = ("192.0.2.7", 80)
+
+    def create_sandbox() -> tuple[list[int], socket.socket]:
+        enter_new_network_namespace()
+        return configure("", with_ipv6=False), stack.enter_context(socket.socket())
+
+    def start_relay() -> socket.socket:
+        _enter_empty_network()
+        tools.ip(f"addr add {address[0]} dev lo\n")
+        relay_table.reset(tmp_path, [Rule("", address[0], False, "", ())])
+        relay_process.start(tmp_path, descriptors, 0)
+        return stack.enter_context(socket.create_server(address))
+
+    with ExitStack() as stack:
+        descriptors, program = await run_in_new_thread(create_sandbox)
+        for each in descriptors:
+            stack.callback(os.close, each)
+        stack.callback(relay_process.end, tmp_path)
+        listener = await run_in_new_thread(start_relay)
+        program.settimeout(10)
+        program.connect(address)
+        with listener.accept()[0] as server:
+            program.sendall(b"PUT")
+            assert server.recv(1) == b"P"
+            # The relay sees more data, the response and the reset at the same time.
+            os.kill(_relay_pid(tmp_path), signal.SIGSTOP)
+            program.sendall(b"more")
+            server.sendall(b"too large")
+        os.kill(_relay_pid(tmp_path), signal.SIGCONT)
+        assert program.recv(100) == b"too large"
+        with pytest.raises(ConnectionResetError):
+            program.recv(100)
