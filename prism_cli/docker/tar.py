@@ -11,6 +11,7 @@ from typing import IO, Any, Final
 
 from prism_cli.docker.http import DockerError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_formats.archive.compressed import BZIP2_STARTS
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.links import MARK_NS
 from prism_formats.archive.parts import Part
@@ -18,7 +19,7 @@ from prism_formats.archive.reader import ArchiveReader
 
 _OPENERS: Final[dict[bytes, Any]] = {
     b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
+    **dict.fromkeys(BZIP2_STARTS, bz2.open),
     b"\xfd7zXZ": lzma.open,
 }
 

@@ -106,7 +106,7 @@ def write_attributes(
     """Set the attributes of a file from an archive, which may be hostile.
 
     Args:
-        file: Descriptor or path of the file. Its owner and permissions must be final.
+        file: Descriptor or path of the file. Its owner must be final.
         attributes: The attributes.
         id_of: Returns the id on this machine for an id in the archive.
         keep_privileges: Whether to set ACLs and capabilities.

@@ -116,13 +116,18 @@ def _read_bzip2(file: IO[bytes]) -> Any:
     return bz2.BZ2File(file)
 
 
+#: The first bytes of bzip2: the block size, then the magic number of a block or of the end. `BZh`
+#: alone can also begin the first name in a plain archive.
+BZIP2_STARTS: Final = tuple(
+    b"BZh%d%s" % (size, magic) for size in range(1, 10) for magic in (b"1AY&SY", b"\x17rE8P\x90")
+)
 #: How to read compressed files, by their first bytes.
 _READERS: Final[dict[bytes, Callable[[IO[bytes]], Any]]] = {
     b"\x1f\x8b": _read_gzip,
-    b"BZh": _read_bzip2,
+    **dict.fromkeys(BZIP2_STARTS, _read_bzip2),
     b"\xfd7zXZ\0": XzFile,
 }
 #: A frame with data, or one of the 16 kinds of skippable frames (RFC 8878, section 3.1).
 _ZSTD: Final = (b"\x28\xb5\x2f\xfd", *(bytes((0x50 + it, 0x2A, 0x4D, 0x18)) for it in range(16)))
 #: This much of a file is read to recognize its compression. It covers each magic number above.
-_START_BYTES: Final = 8
+_START_BYTES: Final = 10

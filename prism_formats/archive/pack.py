@@ -246,7 +246,7 @@ class Packer(PartBuilder):
                 # The file is read before its header is written: its size may have changed.
                 data = _read_all(descriptor, size)
                 entry.size = len(data)
-                self._add_file(entry, status)
+                self._add_file(entry, path, status)
                 self._add(data)
                 self._add(padding(len(data)))
                 self.data_bytes += len(data)
@@ -254,7 +254,7 @@ class Packer(PartBuilder):
             entry.size = size
             if not path:
                 self.total_bytes = entry.data_bytes
-            self._add_file(entry, status)
+            self._add_file(entry, path, status)
             yield from self._flush()
             yield from self._pack_extents(
                 path, entry.extents or (0, size), partial(system.pread, descriptor)
@@ -263,7 +263,7 @@ class Packer(PartBuilder):
         finally:
             system.close(descriptor)
 
-    def _add_file(self, entry: Entry, status: os.stat_result) -> None:
+    def _add_file(self, entry: Entry, path: bytes, status: os.stat_result) -> None:
         """Add the header of a file. Only from now on can its other names link to it."""
         self._add_entry(entry)
         if status.st_nlink <= 1:
@@ -275,7 +275,7 @@ class Packer(PartBuilder):
         elif not self._has_split_links:
             self._has_split_links = True
             message = "too many hard links: this one and others were copied as separate files"
-            self._add_problem(Problem(entry.path, message, is_warning=True))
+            self._add_problem(Problem(path, message, is_warning=True))
 
     def _is_linked(self, entry: Entry, status: os.stat_result) -> bool:
         """If the archive already has this file, turn `entry` into a hard link and return True."""

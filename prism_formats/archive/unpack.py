@@ -43,7 +43,7 @@ class Owners:
 
     Attributes:
         owner_of: Returns the user and group id for an entry; if None, leave the file as created. It
-            may raise PrismError.
+            may raise PrismError or EntryError.
         are_kept: Whether files keep the owners of the originals. Otherwise they lose their
             set-user-id and set-group-id bits, ACLs and capabilities, which would grant privileges
             to the wrong users.
@@ -139,14 +139,17 @@ class Unpacker(ArchiveWriter):
             checkpoint()
             self._enter(name, None)
 
-    def _enter(self, name: bytes, entry: Entry | None) -> None:
-        """Go to a directory in the current one, and create it if it is missing."""
+    def _enter(self, name: bytes, entry: Entry | None, *, was_created: bool = False) -> None:
+        """Go to a directory in the current one, and create it if it is missing.
+
+        `was_created` means that this copy has created the directory for an earlier entry.
+        """
         is_new = True
         try:
             try:
                 system.mkdir(name, _OWNER_BITS, dir_fd=self._walk.descriptor)
             except FileExistsError:
-                is_new = False
+                is_new = was_created
             try:
                 status = self._walk.enter(name)
             except NotADirectoryError:
@@ -156,7 +159,7 @@ class Unpacker(ArchiveWriter):
             raise
         try:
             directory = self._prepare(entry, status, is_new=is_new)
-        except (OSError, PrismError):
+        except (OSError, PrismError, EntryError):
             self._unusable = [*self._walk.names]
             self._walk.leave()
             raise
@@ -199,10 +202,12 @@ class Unpacker(ArchiveWriter):
             try:
                 if directory.owner is not None:
                     system.chown(file, *directory.owner)
-                if directory.mode is not None:
-                    system.chmod(file, directory.mode)
-                if problem := self._owners.write_attributes(file, directory.attributes):
-                    self._warn([*self._walk.names, name], problem)
+                try:
+                    if problem := self._owners.write_attributes(file, directory.attributes):
+                        self._warn([*self._walk.names, name], problem)
+                finally:  # also if the copy is stopped
+                    if directory.mode is not None:
+                        system.chmod(file, directory.mode)
                 if directory.modified_ns is not None:
                     system.utime(file, ns=(directory.modified_ns, directory.modified_ns))
             except OSError as error:
@@ -236,10 +241,16 @@ class Unpacker(ArchiveWriter):
 
             def make(new: bytes) -> None:
                 system.symlink(entry.target, new, dir_fd=directory)
-                if (owner := self._owners.owner_of(entry)) is not None:
-                    system.chown(new, *owner, dir_fd=directory, follow_symlinks=False)
-                times = (entry.modified_ns, entry.modified_ns)
-                system.utime(new, ns=times, dir_fd=directory, follow_symlinks=False)
+                try:
+                    if (owner := self._owners.owner_of(entry)) is not None:
+                        system.chown(new, *owner, dir_fd=directory, follow_symlinks=False)
+                    times = (entry.modified_ns, entry.modified_ns)
+                    system.utime(new, ns=times, dir_fd=directory, follow_symlinks=False)
+                except BaseException:
+                    # The link has no mark yet, and may have the temporary name of all entries.
+                    with contextlib.suppress(OSError):
+                        system.unlink(new, dir_fd=directory)
+                    raise
 
             self._place_link(directory, name, make)
         else:
@@ -266,11 +277,12 @@ class Unpacker(ArchiveWriter):
     def _create_directory(self, entry: Entry, names: list[bytes]) -> None:
         if not names:
             return  # the directory to write into: it exists, and keeps its attributes
+        # A directory can follow its contents, as in the output of `find -depth`.
+        is_open = self._walk.common_depth(names) == len(names)
+        was_created = is_open and self._directories[len(names)].is_new
         self._go_to(names[:-1])
-        if self._walk.depth == len(names):
-            return
         try:
-            self._enter(names[-1], entry)
+            self._enter(names[-1], entry, was_created=was_created)
         except WrongStateError as error:
             if error.reason not in ("FILE_OF_THE_KERNEL", "FILE_IN_MEMORY"):
                 raise
@@ -356,9 +368,10 @@ class _NewFile(NewFile):
             system.truncate(descriptor, entry.size)
         if (owner := owners.owner_of(entry)) is not None:
             system.chown(descriptor, *owner)
-        system.chmod(descriptor, entry.mode if owners.are_kept else entry.mode & ~_SET_ID_BITS)
+        # Before the mode, because only root can set `user.*` attributes on a read-only file.
         if problem := owners.write_attributes(descriptor, entry.attributes):
             self._warn(problem)
+        system.chmod(descriptor, entry.mode if owners.are_kept else entry.mode & ~_SET_ID_BITS)
         system.utime(descriptor, ns=(entry.modified_ns, entry.modified_ns))
         check_replaceable(self._name, self._directory)
         system.rename(

@@ -155,7 +155,7 @@ class ArchiveWriter(ABC):
         except MovedError:
             raise
         except (OSError, PrismError, EntryError) as error:
-            self._fail(self._unusable or names or [entry.path], error)
+            self._fail((self._unusable or names) if names else [entry.path], error)
 
     def write(self, data: memoryview) -> None:
         """Write the next data of the file."""

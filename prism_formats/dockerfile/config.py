@@ -136,9 +136,10 @@ def _apply(
             for word in (word for each in text.split() for word in value(each).split()):
                 config["ExposedPorts"] |= _read_ports(change, word, budget)
         case "VOLUME":
-            paths = change.list_or_none or text.split()
+            listed = change.list_or_none
+            paths = text.split() if listed is None else listed
             volumes: dict[str, Any] = {value(path): {} for path in paths}
-            if "" in volumes:
+            if not volumes or "" in volumes:
                 raise change.error("a path is empty")
             config["Volumes"] = {**(config.get("Volumes") or {}), **volumes}
         case "USER":

@@ -14,7 +14,7 @@ _SPACE: Final = " \t"
 _LENGTH_MAX: Final = 1 << 20
 #: Maximum nesting depth, as in `${A:-${B:-…}}`. Each level uses Python's stack.
 _DEPTH_MAX: Final = 50
-#: Maximum length of a pattern and of its value, because `${A/x*y/}` takes quadratic time.
+#: Maximum length of a pattern and of its value, because a match can take the product of both.
 _MATCHED_MAX: Final = 4096
 
 
@@ -214,7 +214,14 @@ class _Expander:
         if operator == "/":
             replacement = self.expand("}")
             found = re.compile(_translate(pattern, is_longest=True), re.DOTALL)
-            return found.sub(lambda _: self._count(replacement), value, count=0 if is_double else 1)
+            if "*" not in pattern:
+                count = 0 if is_double else 1
+                return found.sub(lambda _: self._count(replacement), value, count=count)
+            # A star matches anything. So a match can only begin at the first occurrence of the part
+            # before it, and the longest match leaves no room for a second one.
+            head = re.search(_translate(pattern[: pattern.index("*")], True), value, re.DOTALL)
+            match = found.match(value, head.start()) if head else None
+            return value[: match.start()] + replacement + value[match.end() :] if match else value
         if operator == "#":
             begin = re.match(_translate(pattern, is_double), value, re.DOTALL)
             return value[begin.end() :] if begin else value
@@ -223,7 +230,7 @@ class _Expander:
 
 
 def _translate(pattern: list[str], is_longest: bool) -> str:
-    """Return a regular expression for a pattern with * and ?, which matches in linear time.
+    """Return a regular expression for a pattern with * and ?, which never backtracks exponentially.
 
     Args:
         pattern: The characters of the pattern. A character after a backslash is literal.

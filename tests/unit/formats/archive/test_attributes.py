@@ -4,10 +4,13 @@ import os
 import struct
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.local import open_unpacker
+from prism_formats.archive.system import redirected
 from prism_formats.archive.unpack import Owners, Unpacker
 from tests import needs
 from tests.rigs.file_trees import (
@@ -111,3 +114,14 @@ def test_gnu_tar_understands_the_attributes(tree: Path, tmp_path: Path) -> None:
     subprocess.run(["tar", "-C", tmp_path, *options, "-cf", archive, "tree"], check=True)
     unpack(tmp_path, [archive.read_bytes()], b"back")
     assert attributes_of(tmp_path / "back" / "file") == copied
+
+
+@pytest.mark.parametrize("kind", [Kind.FILE, Kind.DIRECTORY])
+def test_attributes_are_set_while_the_owner_can_still_write(tmp_path: Path, kind: Kind) -> None:
+    modes = []
+    calls = Mock(wraps=os)
+    calls.setxattr = lambda file, _name, _value: modes.append(os.stat(file).st_mode)
+    with redirected(calls), open_unpacker(str(tmp_path), b"", Mock()) as unpacker:
+        unpacker.feed(encode(Entry(b"a", kind, 0o555, attributes={b"user.a": b"1"})) + END)
+    assert [mode & 0o200 for mode in modes] == [0o200]  # only root could do without this bit
+    assert (tmp_path / "a").stat().st_mode & 0o777 == 0o555

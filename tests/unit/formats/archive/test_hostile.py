@@ -13,6 +13,7 @@ import pytest
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
+from prism_formats.archive.local import open_unpacker
 from prism_formats.archive.reader import ArchiveError
 from prism_formats.archive.unpack import Owners
 from prism_formats.archive.writer import ArchiveWriter
@@ -235,3 +236,28 @@ def test_no_name_links_to_an_unreadable_file(
     (tmp_path / "name2").hardlink_to(tmp_path / "name1")
     monkeypatch.setattr("prism_formats.archive.pack._read_all", Mock(side_effect=OSError(13, "no")))
     assert b"tree/name" not in b"".join(part.data for part in trees.pack(tmp_path))
+
+
+@pytest.mark.parametrize("kind", [Kind.DIRECTORY, Kind.SYMLINK])
+def test_an_owner_that_cannot_be_set_harms_no_other_entry(tmp_path: Path, kind: Kind) -> None:
+    bad = [encode(Entry(name, kind, uid=2**32, target=b"/etc")) for name in (b"a", b"b")]
+    good = encode(Entry(b"good", Kind.FILE, 0o644, os.getuid(), os.getgid()))
+    with open_unpacker(str(tmp_path), b"", Mock(), keep_owners=True) as unpacker:
+        unpacker.marks_links = True
+        unpacker.feed(b"".join([*bad, good, END]))
+    assert [each.path for each in unpacker.problems] == [b"a", b"b"]
+    assert [each.name for each in tmp_path.iterdir() if not each.is_dir()] == ["good"]
+    assert not any(each.is_symlink() for each in tmp_path.iterdir())
+
+
+def test_a_directory_after_its_files_gets_its_permissions(tmp_path: Path) -> None:
+    archive = file(b"a/b/key") + directory(b"a/b", 0o700) + directory(b"a", 0o750) + END
+    with open_unpacker(str(tmp_path), b"", Mock()) as unpacker:
+        unpacker.feed(archive)
+    assert [(tmp_path / name).stat().st_mode & 0o777 for name in ("a", "a/b")] == [0o750, 0o700]
+
+
+def test_a_problem_names_its_own_entry(tmp_path: Path) -> None:
+    with open_unpacker(str(tmp_path), b"", Mock()) as unpacker:
+        unpacker.feed(file(b"a") + directory(b"a") + file(b"../b") + END)
+    assert [each.path for each in unpacker.problems] == [b"a", b"../b"]

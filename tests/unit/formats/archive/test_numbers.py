@@ -1,5 +1,6 @@
 """No number in a header makes a reader go backwards, or work more than the archive's size."""
 
+import bz2
 import gzip
 import io
 import lzma
@@ -12,9 +13,10 @@ from unittest.mock import Mock
 import pytest
 
 import prism_client
+from prism_cli.docker.tar import read_tar
 from prism_client.errors import ClientError
-from prism_formats.archive.entry import END
-from prism_formats.archive.members import TAR_ERRORS, check_archive
+from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.members import TAR_ERRORS, check_archive, read_members
 from prism_formats.archive.reader import ArchiveError, ArchiveReader
 from tests.rigs.tar_headers import header, pax
 
@@ -118,3 +120,11 @@ def test_harbor_gets_no_archive_that_never_ends_or_is_too_large(tmp_path: Path) 
         path.write_bytes(data)
         with pytest.raises(ClientError, match="damaged"):
             check(path, 200_000)
+
+
+def test_a_name_can_begin_like_bzip2() -> None:
+    archive = encode(Entry(b"BZh91.txt", Kind.FILE)) + END
+    for data in (archive, bz2.compress(archive, 1), bz2.compress(b"") + bz2.compress(archive, 1)):
+        members = read_members(io.BytesIO(data), 1 << 20)
+        assert [member.name for _, member in members] == ["BZh91.txt"]
+        assert b"".join(part.data for part in read_tar(io.BytesIO(data))) == archive

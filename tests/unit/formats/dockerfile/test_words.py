@@ -67,3 +67,12 @@ def test_words_and_pairs() -> None:
     for wrong in ("A", "A=1 B", "=1"):
         with pytest.raises(DockerfileError):
             split_pairs(wrong)
+
+
+def test_a_replacement_does_not_try_a_star_at_each_position() -> None:
+    value = "a" * 4000
+    assert expand("${A//*$P/}${A//a*$P/}", {"A": value, "P": "a" * 200 + "b"}) == 2 * value
+
+
+def test_a_star_is_replaced_once() -> None:
+    assert expand("${P//*/x} ${P//?\\/*\\//x} ${P//b*b/x}", VARIABLES) == "x xc a/b/c"
