@@ -14,6 +14,8 @@ from prism_client.compose.variables import Expander
 #: Limit for the number of values in one project. With YAML aliases, a short file can expand to any
 #: number of values.
 _VALUES_MAX: Final = 20_000
+#: A long text counts as one more value for each this many characters, which bounds the memory.
+_VALUE_CHARACTERS: Final = 1024
 #: Deeper nesting is refused like too many values. It also ends an alias that refers to itself.
 _DEPTH_MAX: Final = 30
 #: Tag of a value without quotes, whose type depends on its text.
@@ -81,6 +83,7 @@ class Parser:
                     raise ComposeError("the file has too many or too deeply nested values")
                 super().fetch_flow_collection_start(token_class)
 
+        self.count(len(text) // _VALUE_CHARACTERS, "the file")
         documents = []
         try:
             for node in yaml.compose_all(text, Loader):
@@ -116,13 +119,18 @@ class Parser:
         if node.id == "scalar":
             is_text = node.tag == f"{_STANDARD}str" or (node.style and node.tag[0] == "!")
             value = node.value if is_text else _to_scalar(node.value)
-            return variables.expand(value, where) if variables and isinstance(value, str) else value
+            if isinstance(value, str):
+                value = variables.expand(value, where) if variables else value
+                self.count(max(len(node.value), len(value)) // _VALUE_CHARACTERS, where)
+            return value
         if node.id == "sequence":
-            items = (each for each in node.value if each.tag != "!reset")
+            items = [each for each in node.value if each.tag != "!reset"]
+            self.count(len(node.value) - len(items), where)
             return [self._convert(each, keys, depth + 1, document, variables) for each in items]
         mapping = {}
         for key, value in self._entries(node, where, depth).items():
             if value.tag in ("!reset", "!override"):
+                self.count(1, where)
                 document.replaced.append((*keys, key))
             if value.tag != "!reset":
                 mapping[key] = self._convert(value, (*keys, key), depth + 1, document, variables)
@@ -139,11 +147,15 @@ class Parser:
             if key.value in entries:
                 raise ComposeError(f"{where}: has the key {key.value} twice")
             entries[key.value] = value
+        merged: dict[str, Any] = {}
         if (added := entries.pop("<<", None)) is not None:
-            for each in added.value if added.id == "sequence" else [added]:
+            for each in reversed(added.value) if added.id == "sequence" else [added]:
                 self.count(_VALUES_MAX if depth > _DEPTH_MAX else 1, where)
-                entries = {**self._entries(each, where, depth + 1), **entries}
-        return entries
+                inherited = self._entries(each, where, depth + 1)
+                # The entries that remain are counted when they are converted.
+                self.count(sum(key in merged for key in inherited), where)
+                merged |= inherited
+        return merged | entries
 
 
 def _to_scalar(text: str) -> Any:

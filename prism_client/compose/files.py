@@ -229,7 +229,8 @@ class Loader:
 
 def _merge(earlier: Any, later: Any, key: str = "") -> Any:
     """Merge two values. The later one overrides the earlier one."""
-    if key in _REPLACED and not isinstance(later, dict):
+    # A service, a volume or a network can have such a name too. Its value is a mapping.
+    if key in _REPLACED and not isinstance(earlier, dict):
         return later
     if isinstance(earlier, dict) and isinstance(later, dict):
         if key in ("environment", "labels", "args") and not any(

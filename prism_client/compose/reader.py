@@ -179,7 +179,10 @@ def _read_volumes(given: Any, project: str) -> dict[str, str]:
         check_keys(settings, {"name", "external", "driver", "labels"}, f"volumes.{key}.")
         if settings.get("driver", "local") != "local":
             raise ComposeError(f"volumes.{key}.driver: not supported")
-        default_name = key if to_flag(settings.get("external")) else f"{project}_{key}"
+        external = settings.get("external")
+        default_name = key if to_flag(external) else f"{project}_{key}"
+        if isinstance(external, dict):  # the old syntax, `external: {name: NAME}`
+            default_name = to_text(external.get("name")) or default_name
         text = to_text(settings.get("name")) or default_name
         name = names[key] = _to_name(text)
         if original_names.setdefault(name, text) != text:

@@ -243,6 +243,9 @@ class ServiceReader:
             prism_options = prism_options | {
                 "wake_on_request": to_flag(prism_options["wake_on_request"])
             }
+        if gpus and "devices" in prism_options:
+            others = expect_mapping(prism_options["devices"] or {}, f"{where}x-prism.devices")
+            prism_options = prism_options | {"devices": {GPU: gpus, **others}}
         return {**options, **prism_options}
 
     def _read_privileges(self, values: Mapping[str, Any], where: str) -> bool:

@@ -15,6 +15,8 @@ _DEPTH_MAX: Final = 30
 _TEXT_MAX: Final = 64 * 1024
 #: A file is read into memory as a whole. A larger one is refused.
 _FILE_BYTES_MAX: Final = 2**20
+#: It is an error if the values of an env file expand to more characters in total.
+_VALUES_CHARACTERS_MAX: Final = 4 * _FILE_BYTES_MAX
 _START: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{(?:([A-Za-z_]\w*)(:?[-?+])?)?)", re.ASCII)
 _SKIPPED: Final = re.compile(r"(?:\s|#.*)*")
 _ASSIGNMENT: Final = re.compile(
@@ -88,10 +90,11 @@ class Expander:
             earlier: The variables from earlier files. `self.values` takes precedence over them.
 
         Raises:
-            ComposeError: A line is invalid.
+            ComposeError: A line is invalid, or the values are too long.
         """
         text = read_limited(path).replace("\r\n", "\n")
         end = 0
+        characters = 0
         variables: dict[str, str] = {}
         inner = Expander(ChainMap({}, self.values, variables, earlier), self.warnings)  # type: ignore[arg-type]
         while (skipped := _SKIPPED.match(text, end)) and skipped.end() < len(text):
@@ -111,6 +114,9 @@ class Expander:
                 variables[name] = inner.expand(plain.partition(" #")[0].rstrip(), where)
             elif name in inner.values:
                 variables[name] = inner.values[name]
+            characters += len(variables.get(name, ""))
+            if characters > _VALUES_CHARACTERS_MAX:
+                raise ComposeError(f"{path}: its values are too long: more than 4 MiB in total")
         return variables
 
 

@@ -11,6 +11,7 @@ import pytest
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.settings import ContainerSettings
 from prism_cli.docker.values import Fields
+from prism_client.aio.composing import start
 from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import merge_check, wait_until_healthy
 from prism_client.compose.model import ComposeError, HealthCheck, Project, Service
@@ -526,3 +527,54 @@ async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: P
     sandbox = AsyncMock()
     await copy_files(sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
     sandbox.files.upload.assert_awaited_once()
+
+
+def test_other_devices_do_not_replace_the_gpus(directory: Path) -> None:
+    service = read_one(directory, "gpus: [{count: 2}], x-prism: {devices: {node.local/fuse: 1}}")
+    assert service.options["devices"] == {"nvidia.com/gpu": 2, "node.local/fuse": 1}
+
+
+def test_an_external_volume_can_have_its_name_in_the_old_syntax(directory: Path) -> None:
+    text = (
+        "volumes: {data: {external: {name: real}}}\nservices: {a: {image: b, volumes: [data:/d]}}"
+    )
+    project = read(directory, text)
+    assert project.services[0].options["volumes"] == {"real": "/d"}
+    assert project.shared_volumes == {"real"}
+
+
+def test_an_empty_entry_keeps_the_settings_of_a_volume_named_test(directory: Path) -> None:
+    (directory / "compose.override.yaml").write_text("volumes: {test: }")
+    text = "volumes: {test: {name: real}}\nservices: {a: {image: b, volumes: [test:/d]}}"
+    assert read(directory, text).services[0].options["volumes"] == {"real": "/d"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"x-a: &a x$BIG\nx-b: [{'*a,' * 400}]",
+        f"x-a: &a {{{','.join(f'k{n}' for n in range(150))}}}\nx-b: {{<<: [{'*a,' * 150}]}}",
+        "services: {a: {image: b, env_file: big.env}}",
+    ],
+    ids=["aliases", "merge keys", "env file"],
+)
+def test_a_short_file_cannot_expand_without_limit(directory: Path, text: str) -> None:
+    (directory / "big.env").write_text("".join(f"A{number}=x$BIG\n" for number in range(300)))
+    with pytest.raises(ComposeError, match=r"too many|too long"):
+        read(directory, text, name="a", variables={"BIG": "x" * 60_000})
+
+
+async def test_a_service_that_must_complete_need_not_pass_the_check_of_its_image(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A migration often has the image of a server, whose check it can never pass."""
+    image = {"Healthcheck": {"Test": ["CMD", "curl", "localhost"]}}
+    healthy = AsyncMock()
+    monkeypatch.setattr(start, "read_image", AsyncMock(return_value=image))
+    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=()))
+    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    monkeypatch.setattr(start, "wait_until_completed", AsyncMock())
+    monkeypatch.setattr(start, "wait_until_healthy", healthy)
+    web = Service("web", "app", depends_on={"migrate": "service_completed_successfully"})
+    await start.start_project(Mock(), Project("shop", (Service("migrate", "app"), web)), {})
+    assert [call.args[1] for call in healthy.call_args_list] == [web]
