@@ -34,7 +34,9 @@ logger = logging.getLogger(__name__)
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: Prefixes of the methods that only read: they change nothing, and give no control over a program.
-_READS: Final = ("Get", "List", "Watch", "Read", "Stream", "Measure", "Stat", "Find")
+_READS: Final = (
+    "Get", "List", "Watch", "Read", "Stream", "Measure", "Stat", "Find", "Count", "Summarize",
+)  # fmt: skip
 _REFUSED: Final = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 #: The request fields that identify the target of a call.
 _TARGETS: Final = frozenset(
@@ -132,13 +134,13 @@ class AuditLog:
         if self._refusals > _REFUSALS_PER_S:
             self._skipped += 1
             return
-        if self._skipped:
-            fields["skipped_refusals"] = self._skipped
-            self._skipped = 0
         self.write(fields)
 
     def write(self, fields: dict[str, object]) -> None:
         """Give a line to the kernel, unless the reader has stalled. A lost line is counted."""
+        if self._skipped:
+            fields["skipped_refusals"] = self._skipped
+            self._skipped = 0
         with contextlib.suppress(RuntimeError):  # no thread is available: the next line tries again
             self._writer.start()  # not earlier: an agent must have only one thread while it starts
         self._writer.write(json.dumps(fields, ensure_ascii=False, separators=(",", ":")) + "\n")
@@ -311,8 +313,9 @@ def _to_text(field: Any, value: str | bytes | int) -> str | int:
         return value if known is None else str(known.name)
     if isinstance(value, int):
         return value
-    # A user may pass a token by mistake where a name belongs.
-    if value.startswith(tokens.PREFIX):
+    # A user may pass a token by mistake where a name belongs. But a caller must not be able to
+    # hide a path behind the prefix, as in prism_a/../b.
+    if value.startswith(tokens.PREFIX) and "/" not in value:
         return "(a token)"
     length_max = _PATH_LENGTH_MAX if field.name.endswith("path") else _TEXT_LENGTH_MAX
     return value if len(value) <= length_max else f"{value[:length_max]}…"

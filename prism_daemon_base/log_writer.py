@@ -50,6 +50,10 @@ class _Writer(io.TextIOBase):
         self._waiting_bytes = 0
         #: Lost lines that the log has not mentioned yet.
         self._unreported = 0
+        #: Whether the last write has failed. Only the first error of an outage is logged.
+        self._is_failing = False
+        #: Whether a failed write, also of an earlier process, may have left a part of a line.
+        self._may_be_cut = True
         self._is_started = False
         atexit.register(self.drain)
 
@@ -70,6 +74,9 @@ class _Writer(io.TextIOBase):
                 self._queue.append(rest)
                 if self._wake.empty():
                     self._wake.put(None)
+            is_written = not self._waiting_bytes and len(data) <= QUEUE_BYTES_MAX
+        if is_written and (self._is_failing or self._unreported) and text.endswith("\n"):
+            self._report(None)  # the thread does not see a write that succeeds at once
         return len(text)
 
     def drain(self, timeout_s: float = _EXIT_TIMEOUT_S) -> None:
@@ -92,7 +99,6 @@ class _Writer(io.TextIOBase):
             self._unreported += data.count(b"\n")
 
     def _run(self) -> None:
-        is_failing = False
         while True:
             if not self._queue:
                 time.sleep(_PAUSE_S)
@@ -104,13 +110,25 @@ class _Writer(io.TextIOBase):
             error = self._write_all(batch)
             with self._lock:
                 self._waiting_bytes -= len(batch)
-                lost = 0 if error or self._queue else self._unreported
-                self._unreported -= lost
-            if error and not is_failing:
-                logger.error("cannot write the %s: %s", self._name, error.strerror)
-            is_failing = error is not None
-            if lost:
-                logger.warning("%d lines of the %s were lost", lost, self._name)
+            self._report(error)
+
+    def _report(self, error: OSError | None) -> None:
+        """Take the result of a write. Log the start of an outage, and at its end the lost lines."""
+        with self._lock:
+            was_failing = self._is_failing
+            self._is_failing = error is not None
+            lost = 0 if error or self._queue else self._unreported
+            self._unreported -= lost
+        if error and not was_failing:
+            logger.error("cannot write the %s: %s", self._name, error.strerror)
+        if lost:
+            logger.warning("%d lines of the %s were lost", lost, self._name)
+
+    def _end_cut_line(self) -> None:
+        """End an incomplete last line, which would damage the next one. Raises an OSError."""
+        if self._may_be_cut and _ends_inside_line(self._descriptor):
+            os.write(self._descriptor, b"\n")
+        self._may_be_cut = False
 
     def _take_batch(self) -> bytes:
         batch = bytearray()
@@ -121,10 +139,12 @@ class _Writer(io.TextIOBase):
     def _write_all(self, data: bytes) -> OSError | None:
         while data:
             try:
+                self._end_cut_line()
                 data = data[os.write(self._descriptor, data) :]
             except BlockingIOError:
                 _wait_writable(self._descriptor, None)
             except OSError as error:
+                self._may_be_cut = True
                 self._count_lost(data)
                 return error
         return None
@@ -167,6 +187,7 @@ class StreamWriter(_Writer):
         budget_s = self._budget_s + _WAITING_SHARE * (now_s - self._waited_s)
         end_s = now_s + min(budget_s, self._timeout_s)
         with contextlib.suppress(OSError):  # the thread tries again
+            self._end_cut_line()
             if not self._is_blocking:
                 with contextlib.suppress(BlockingIOError):
                     data = data[os.write(self._descriptor, data) :]
@@ -179,6 +200,16 @@ class StreamWriter(_Writer):
         self._waited_s = time.monotonic()
         self._budget_s = max(0.0, end_s - self._waited_s)
         return data
+
+
+def _ends_inside_line(descriptor: int) -> bool:
+    """Return whether a regular file lacks its last newline; False if it cannot be read."""
+    with contextlib.suppress(OSError):
+        status = os.fstat(descriptor)
+        if stat.S_ISREG(status.st_mode) and status.st_size:
+            with open(f"/proc/self/fd/{descriptor}", "rb", buffering=0) as file:
+                return os.pread(file.fileno(), 1, status.st_size - 1) not in (b"", b"\n")
+    return False
 
 
 def _wait_writable(descriptor: int, timeout_s: float | None) -> bool:
@@ -220,6 +251,8 @@ class FileWriter(_Writer):
         self._path = os.path.abspath(path)
         self._rotate_bytes = rotate_bytes
         super().__init__(name, self._open())
+        # A rotation must not rename a symbolic link, such as /dev/stdout.
+        self._path = os.path.realpath(path)
 
     def _open(self) -> int:
         try:

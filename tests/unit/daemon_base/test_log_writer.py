@@ -95,6 +95,27 @@ def test_rotation_keeps_three_old_files(tmp_path: Path) -> None:
     assert [it.read_text() for it in sorted(tmp_path.iterdir())] == ["i", "gh", "ef", "cd"]
 
 
+def test_rotation_leaves_a_symbolic_link_in_place(tmp_path: Path) -> None:
+    link = tmp_path / "link"  # such as /dev/stdout
+    link.symlink_to("log")
+    writer = FileWriter("log", str(link), rotate_bytes=1)
+    for text in "ab":
+        writer.write(text)
+        writer.drain(WAIT_S)
+    assert link.is_symlink()
+    assert link.read_text() == "b"
+    assert (tmp_path / "log.1").read_text() == "a"
+
+
+def test_a_log_file_that_ends_inside_a_line_gets_a_new_line(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    path.write_text("cut")
+    writer = FileWriter("log", str(path), rotate_bytes=100)
+    writer.write("whole\n")
+    writer.drain(WAIT_S)
+    assert path.read_text() == "cut\nwhole\n"
+
+
 async def test_a_helper_can_neither_forge_lines_nor_flood_the_log(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

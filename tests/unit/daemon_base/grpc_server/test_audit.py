@@ -137,6 +137,7 @@ async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: 
         ),
         (pb.ReadArchiveRequest(path=b"/etc"), {"path": "/etc"}),
         (pb.WriteFileRequest(path="/" * 400 + "a"), {"path": "/" * 400 + "a"}),
+        (pb.WriteFileRequest(path="prism_a/../b"), {"path": "prism_a/../b"}),
         (pb.DeleteSandboxRequest(sandbox="a" * 400), {"sandbox": "a" * 300 + "…"}),
         (PullImageRequest(image="a", save_as="b"), {"image": "a", "save_as": "b"}),
         (UpdateNodeGroupRequest(group={"name": "gpus"}), {"name": "gpus"}),
@@ -241,3 +242,8 @@ def test_renamed_file_is_replaced_after_reopen(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["Exec", "Backup", "ExportImage", "CreateToken", "ForwardPort"])
 def test_calls_that_give_power_are_not_reads(name: str) -> None:
     assert not audit.is_read(f"/prism.x.v1.X/{name}")
+
+
+@pytest.mark.parametrize("name", ["CountHistories", "SummarizeHistories"])
+def test_queries_of_histories_are_reads(name: str) -> None:
+    assert audit.is_read(f"/prism.history.v1.HistoryService/{name}")
