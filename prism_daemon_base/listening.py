@@ -1,5 +1,6 @@
 """The ports on which daemons listen, and their encryption."""
 
+import contextlib
 import errno
 import logging
 import resource
@@ -46,13 +47,14 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
     bound: list[socket.socket] = []
     port = address.port
     for family, kind, protocol, _, (host, _, *scope) in dict.fromkeys(infos):
-        created = socket.socket(family, kind, protocol)
         try:
-            created.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            created.bind((host, port, *scope))
-            created.listen()
+            with contextlib.ExitStack() as cleanup:
+                created = cleanup.enter_context(socket.socket(family, kind, protocol))
+                created.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                created.bind((host, port, *scope))
+                created.listen()
+                cleanup.pop_all()
         except OSError as error:
-            created.close()
             # localhost may have an IPv6 address although the machine has no IPv6.
             if bound and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 continue
