@@ -18,7 +18,7 @@ _IDLE_TIMEOUT_S: Final = 1.5
 _CHECK_INTERVAL_S: Final = 0.5
 #: Maximum number of idle connections for one port and one client.
 _IDLE_MAX: Final = 64
-#: Maximum size of the headers of a response.
+#: Maximum size of the headers of a response, and of its trailers.
 _HEAD_BYTES_MAX: Final = 64 * KIB
 #: These say where the body of a response ends. Without them, it ends with the connection.
 _LENGTH_HEADERS: Final = frozenset({b"content-length", b"transfer-encoding"})
@@ -92,6 +92,7 @@ class ProgramConnection:
             self.is_complete = True
             return
         self.has_answered = True
+        had_head = self._has_head
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
@@ -100,11 +101,13 @@ class ProgramConnection:
             if not self.is_complete:
                 text = f"the program in the sandbox has not answered: {error}"
                 raise RefusedError(502, text) from None
-        # The headers are still incomplete, so all these data count towards their limit.
-        if not self._has_head:
-            self._head_bytes += len(data)
-            if self._head_bytes > _HEAD_BYTES_MAX:
-                raise RefusedError(502, "the program in the sandbox sends too large headers")
+        if self._body or self.is_complete or self._has_head != had_head:
+            self._head_bytes = 0
+            return
+        # The parser keeps an incomplete header or trailer in memory, and has no limit of its own.
+        self._head_bytes += len(data)
+        if self._head_bytes > _HEAD_BYTES_MAX:
+            raise RefusedError(502, "the program in the sandbox sends too large headers")
 
     # ── What the parser calls ────────────────────────────────────────────────────────────────
 

@@ -226,20 +226,26 @@ class PortProxy:
                 program.tunnel.close()
 
     async def _open(self, tunnel: Tunnel, connection: Connection, target: SandboxPort) -> None:
-        """Open a tunnel. Wake the sandbox, or start the program, if that is needed."""
-        try:
-            await tunnel.open()
-        except PrismError as error:
-            starter = self._starters.get(target.port)
-            if error.reason == "WRONG_STATE" and await wake(
-                connection, await get_sandbox(connection, target.sandbox)
-            ):
-                await open_when_ready(tunnel.open)
-            elif error.reason == "PORT_CLOSED" and starter is not None:
+        """Open a tunnel. Wake the sandbox, and start the program, if that is needed."""
+        starter = self._starters.get(target.port)
+
+        async def connect() -> None:
+            try:
+                await tunnel.open()
+            except PrismError as error:
+                if error.reason != "PORT_CLOSED" or starter is None:
+                    raise
                 await starter(connection, target.sandbox)
                 await tunnel.open()
-            else:
+
+        try:
+            await connect()
+        except PrismError as error:
+            if error.reason != "WRONG_STATE" or not await wake(
+                connection, await get_sandbox(connection, target.sandbox)
+            ):
                 raise
+            await open_when_ready(connect)
 
 
 def _can_repeat(scope: Scope) -> bool:

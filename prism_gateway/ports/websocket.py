@@ -147,24 +147,21 @@ def _make_request(scope: Scope) -> Request:
 
 
 async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> None:
-    parts: list[str] | list[bytes] = []
-    size = 0
+    # A list of tiny fragments would need many times the size of its message.
+    buffer = bytearray()
     while True:
         # The response to the handshake can have brought the first messages.
         for event in program.events():
             if isinstance(event, TextMessage | BytesMessage):
-                if event.data:  # empty fragments do not count for the limit
-                    parts.append(event.data)  # type: ignore[arg-type]
-                size += len(event.data)
-                if size > MESSAGE_BYTES_MAX:
+                buffer += event.data.encode() if isinstance(event, TextMessage) else event.data
+                if len(buffer) > MESSAGE_BYTES_MAX:
                     await send({"type": "websocket.close", "code": 1009})
                     return
                 if event.message_finished:
                     is_text = isinstance(event, TextMessage)
-                    data = {"text": "".join(parts)} if is_text else {"bytes": b"".join(parts)}  # type: ignore[arg-type]
+                    data = {"text": buffer.decode()} if is_text else {"bytes": bytes(buffer)}
+                    buffer.clear()
                     await send({"type": "websocket.send", **data})
-                    parts = []
-                    size = 0
             elif isinstance(event, Ping):
                 await _send_event(program, tunnel, event.response())
             elif isinstance(event, CloseConnection):

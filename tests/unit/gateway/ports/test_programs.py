@@ -159,3 +159,16 @@ async def test_the_connection_ends_if_the_client_has_gone() -> None:
     with pytest.raises(DisconnectedError):
         await forward(tunnel, receive=receive)
     assert tunnel.closed.is_set()
+
+
+async def test_endless_trailers_are_not_kept_in_memory() -> None:
+    tunnel = Tunnel(CHUNKED + b"1\r\no\r\n0\r\nX: ", *[b"x" * 10_000] * 100, b"\r\n\r\n")
+    with pytest.raises(RefusedError, match="too large"):
+        await forward(tunnel)
+    assert len(tunnel.parts) > 90
+
+
+async def test_small_chunks_do_not_count_as_headers() -> None:
+    chunk = (b"1;" + b"x" * 10_000 + b"\r\n", b"o\r\n")
+    tunnel = Tunnel(CHUNKED, *chunk * 10, b"0\r\nX: y\r\n", b"\r\n")
+    assert await forward(tunnel) == (200, b"o" * 10, True)

@@ -8,6 +8,7 @@ import pytest
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Request, TextMessage
 
+from prism_contract.errors import PrismError, WrongStateError
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports import proxy, websocket
 from prism_gateway.ports.credentials import Access
@@ -82,3 +83,40 @@ async def test_the_last_messages_before_a_close_reach_the_program(
     tunnel: Any = EchoTunnel(confirms_close=confirms_close)
     await websocket.forward_websocket(tunnel, request(), AsyncMock(side_effect=messages), send)
     assert tunnel.events == [TextMessage("a"), TextMessage("b"), CloseConnection(4000, "done")]
+
+
+async def test_the_limit_for_a_text_message_counts_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(websocket, "MESSAGE_BYTES_MAX", 4)
+    messages: asyncio.Queue[Message] = asyncio.Queue()
+    messages.put_nowait({"type": "websocket.connect"})
+    for text in ("éé", "ééé"):
+        messages.put_nowait({"type": "websocket.receive", "text": text})
+    sent = []
+
+    async def send(message: Message) -> None:
+        sent.append(message.get("text") or message.get("code"))
+        if len(sent) == 3:
+            messages.put_nowait({"type": "websocket.disconnect"})
+
+    tunnel: Any = EchoTunnel(confirms_close=True)
+    await websocket.forward_websocket(tunnel, request(), messages.get, send)
+    assert sent[1:3] == ["éé", 1009]
+
+
+async def test_a_request_that_wakes_a_sandbox_starts_the_program_of_its_port(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    closed = PrismError("no program listens")
+    closed.reason = "PORT_CLOSED"
+    tunnel = AsyncMock(close=Mock(), read_ahead=Mock())
+    tunnel.open.side_effect = [WrongStateError("it is stopped"), closed, None]
+    tunnel.read.return_value = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(proxy, "Tunnel", lambda *_: tunnel)
+    monkeypatch.setattr(proxy, "get_sandbox", AsyncMock())
+    monkeypatch.setattr(proxy, "wake", AsyncMock(return_value=True))
+    cluster = MagicMock(find=lambda name: (None, name))
+    check = AsyncMock(return_value=Access(is_open=True))
+    starter = AsyncMock()
+    ports = proxy.PortProxy(cluster, Mock(), check, {TARGET.port: starter}, 60)
+    await ports.app_for(TARGET)(request(), AsyncMock(), AsyncMock())
+    starter.assert_awaited_once()
