@@ -148,7 +148,7 @@ async def _set_up(
     await add_user(connection, sandbox.id)
     if volumes:
         await _give_to_user(connection, sandbox, volumes)
-    await program.start(AsyncSandbox(connection, sandbox))
+    await program.start(connection, AsyncSandbox(connection, sandbox))
     if prepared:
         await prepare(connection, program, sandbox, prepared)
 
@@ -156,7 +156,10 @@ async def _set_up(
 async def _start_from_prepared_snapshot(
     connection: Connection, request: pb.CreateSandboxRequest, name: str
 ) -> pb.Sandbox | None:
-    """Start a sandbox from the template's checkpoint; None if that is not possible."""
+    """Start a sandbox from the template's checkpoint; None if that is not possible.
+
+    If the start fails, `request` gets another id, because the attempt has used its id.
+    """
     try:
         snapshot = await get_snapshot(connection, name, here_only=True)
     except NotFoundError:
@@ -165,13 +168,15 @@ async def _start_from_prepared_snapshot(
         return None
     resuming = pb.CreateSandboxRequest()
     resuming.CopyFrom(request)
-    resuming.request_id += "-prepared"
     resuming.spec.image = SNAPSHOT + name
     resuming.spec.runtime = snapshot.spec.runtime
     try:
         return (await start_sandbox(connection, resuming, may_be_repeated=True))[1]
     except PrismError as error:
-        if error.reason not in _FALLBACK_REASONS:
+        if error.reason in _FALLBACK_REASONS:
+            request.request_id += "-image"
+        # A reused id: the client repeats a request that has started its sandbox from the image.
+        elif error.reason != "REQUEST_ID_REUSED":
             raise
         return None
 

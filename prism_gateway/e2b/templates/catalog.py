@@ -111,7 +111,12 @@ class Catalog:
             details = read_image(found.config_json).details
             if details is not None:
                 details = msgspec.structs.replace(
-                    details, build=details.build[:_BUILD_LENGTH_MAX], start="", ready=""
+                    details,
+                    build=details.build[:_BUILD_LENGTH_MAX],
+                    start="",
+                    ready="",
+                    start_user="",
+                    start_directory="",
                 )
             self._cache[image.digest] = details
             if len(self._cache) > _CACHE_SIZE:

@@ -32,6 +32,8 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
             limit it.
         disk: Minimum free disk space of its sandboxes in MiB; None means the default.
         has_directory: Whether the template has set the working directory of the image.
+        start_user: User of an inherited start command; empty means the user of the image.
+        start_directory: Its working directory; empty means that of the image.
     """
 
     cpu: int | None = None
@@ -43,6 +45,8 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
     memory_max: int | None = None
     disk: int | None = None
     has_directory: bool = False
+    start_user: str = ""
+    start_directory: str = ""
 
 
 class TemplateImage(msgspec.Struct, frozen=True):

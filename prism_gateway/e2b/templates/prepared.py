@@ -67,7 +67,7 @@ async def prepare(
         request = pb.CreateSandboxRequest(request_id=new_request_id(), spec=spec)
         async with AsyncSandbox(*await start_sandbox(connection, request)) as source:
             await add_user(connection, source.id)
-            await program.start(source)
+            await program.start(connection, source)
             await _save(connection, source.id, name)
     # Without the snapshot, each sandbox starts the program itself.
     except PrismError as error:

@@ -5,12 +5,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
 from prism.image.v1 import image_pb2
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
@@ -33,6 +36,8 @@ _PROBE_MIN_S: Final = 0.05
 _PROBE_MAX_S: Final = 1.0
 #: TTL of the sandbox that makes a node group scale up, in case the gateway does not delete it.
 _SCALE_UP_TTL_S: Final = 600
+#: Idempotency key of the start command, so that a repeated request does not start it again.
+_START_REQUEST_ID: Final = "e2b-template-start"
 
 
 class TemplateSettings:
@@ -57,12 +62,29 @@ class TemplateSettings:
         self._details = image.details or Details()
         self.user = (image.user if image.details else "") or USER
         self.directory = image.directory if self._details.has_directory else ""
-        self._start_directory = image.directory or "/"
+        self._start_user = self._details.start_user or self.user
+        self._start_directory = self._details.start_directory or image.directory or "/"
 
     @property
     def has_start(self) -> bool:
         """Whether the template has a start command."""
         return bool(self._details.start)
+
+    def pass_on(self, details: Details) -> Details:
+        """Return the details of a template that is built from this one.
+
+        As in E2B, it inherits the start and ready commands, unless it has one of its own.
+        """
+        own = self._details
+        if details.start or details.ready or not (own.start or own.ready):
+            return details
+        return msgspec.structs.replace(
+            details,
+            start=own.start,
+            ready=own.ready,
+            start_user=self._start_user,
+            start_directory=self._start_directory,
+        )
 
     def sizes(self) -> SandboxOptions:
         """Return the default resource limits of the template's sandboxes."""
@@ -79,18 +101,29 @@ class TemplateSettings:
         cpu = get_number(fields, "cpuCount", CPU_RANGE[0], cpu_max)
         return sizes_of(Details(cpu, get_number(fields, "memoryMB", MEMORY_RANGE[0], memory_max)))
 
-    async def start(self, sandbox: AsyncSandbox) -> None:
-        """Start the program, and wait until it is ready.
+    async def start(self, connection: Connection, sandbox: AsyncSandbox) -> None:
+        """Start the program unless that was done before, and wait until it is ready.
 
         Raises:
             RefusedError: It is not ready in time.
         """
         start = self._details.start
         ready = self._details.ready
-        exec_options: dict[str, Any] = {"user": self.user, "cwd": self._start_directory}
+        exec_options: dict[str, Any] = {"user": self._start_user, "cwd": self._start_directory}
         if start:
-            process = await sandbox.start_exec(["/bin/bash", "-l", "-c", start], **exec_options)
-            process.disconnect()
+            command = pb.ExecStart(
+                sandbox=sandbox.id,
+                request_id=_START_REQUEST_ID,
+                argv=["/bin/bash", "-l", "-c", start],
+                on_disconnect=pb.ON_DISCONNECT_KEEP,
+                wait_ready=True,
+                **exec_options,
+            )
+            stream = ExecStream(
+                connection, sandbox.id, command, skips_unread=True, is_reading=False
+            )
+            await stream.open()
+            stream.close()
         if not ready:
             return
         probe = ["/bin/bash", "-l", "-c", ready]

@@ -41,7 +41,13 @@ from prism_gateway.e2b.templates.catalog import (
 )
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, to_image, to_snapshot, without_tag
-from prism_gateway.e2b.templates.programs import CPU_RANGE, MEMORY_RANGE, find_template, sizes_of
+from prism_gateway.e2b.templates.programs import (
+    CPU_RANGE,
+    MEMORY_RANGE,
+    TemplateSettings,
+    find_template,
+    sizes_of,
+)
 from prism_gateway.e2b.templates.recipes import check_hash, make_recipe
 from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
 from prism_gateway.responses import RefusedError, read_chunks
@@ -160,8 +166,8 @@ class Templates:
         start = get_text(fields, "startCmd")
         ready = get_text(fields, "readyCmd")
         details = msgspec.structs.replace(build.details, build=build.id, start=start, ready=ready)
-        image, directory = await self._find_base(connection, fields)
-        recipe = make_recipe(image, fields, details, directory)
+        base = await self._find_base(connection, fields)
+        recipe = make_recipe(base.reference, fields, base.pass_on(details), base.directory)
         options: SandboxOptions = {**self._stage_options(), **sizes_of(details)}
         await self._builds.start(connection, build, recipe, options)
         return Response(status_code=202)
@@ -172,8 +178,8 @@ class Templates:
 
     async def _find_base(
         self, connection: Connection, fields: Mapping[str, Any]
-    ) -> tuple[str, str]:
-        """Return the image from which a template starts, and the inherited working directory."""
+    ) -> TemplateSettings:
+        """Return the image from which a template starts, with the settings that it inherits."""
         image = get_text(fields, "fromImage")
         template = get_text(fields, "fromTemplate")
         if bool(image) == bool(template):
@@ -186,9 +192,8 @@ class Templates:
                     "from: use from_image, or ask the operator to set --e2b-image"
                 )
         if image:
-            return str(parse_image(image, "fromImage")), ""
-        base = await find_template(connection, template)
-        return base.reference, base.directory
+            return TemplateSettings(reference=str(parse_image(image, "fromImage")))
+        return await find_template(connection, template)
 
     async def _get_status(self, request: Request) -> Response:
         parameters = request.query_params

@@ -30,8 +30,10 @@ SHELL_LINE = re.compile(r"^([ \t]*)!(.*)$")
 SHELL = r"""
 source "$0" 2>/dev/null
 __own=("${@%%=*}")
+__hidden=
+[ $# = 0 ] || __hidden=$(declare -p "${__own[@]}" 2>/dev/null)
 for __each; do export "$__each"; done
-trap 'unset "${__own[@]}"
+trap 'unset "${__own[@]}"; eval "$__hidden"; unset __each __hidden
 { declare -p; declare -f; printf "cd %q\n" "$PWD"; } >"$0.$$" && command -p mv -f "$0.$$" "$0"' EXIT
 shift $#
 eval "$(<"$0.code")"

@@ -128,42 +128,52 @@ class Context:
 
     def run(self, code, environment, is_connected):
         """Run code, and yield the events. If the client disconnects, interrupt it."""
+        while not self.lock.acquire(timeout=KEEPALIVE_S):
+            if not is_connected():
+                return
+            yield {"type": "keepalive"}
+        try:
+            yield from self.run_with_lock(code, environment, is_connected)
+        finally:
+            self.lock.release()
+
+    def run_with_lock(self, code, environment, is_connected):
+        """Do the work of `run`, after earlier executions have ended."""
         words = [code, *(word for pair in environment.items() for word in pair)]
-        with self.lock:
-            if self.process.poll() is not None:
-                # The previous execution has ended the process, so start a new one.
-                self.start()
-            self.requests.write(" ".join(to_base64(str(word)) for word in words) + "\n")
-            self.requests.flush()
-            # Wait for three end marks: in stdout, in stderr and in the results.
-            marks_left = 3
-            last = None
+        if self.process.poll() is not None:
+            # The previous execution has ended the process, so start a new one.
+            self.start()
+        self.requests.write(" ".join(to_base64(str(word)) for word in words) + "\n")
+        self.requests.flush()
+        # Wait for three end marks: in stdout, in stderr and in the results.
+        marks_left = 3
+        last = None
+        sent_s = time.monotonic()
+        while marks_left:
+            try:
+                event = self.events.get(timeout=CLIENT_CHECK_S)
+            except queue.Empty:
+                if self.process.poll() is not None:  # a forked child keeps the pipes open
+                    self.events.put({"type": "ended"})
+                elif not is_connected():
+                    self.interrupt()
+                elif time.monotonic() > sent_s + KEEPALIVE_S:
+                    yield {"type": "keepalive"}
+                    sent_s = time.monotonic()
+                continue
             sent_s = time.monotonic()
-            while marks_left:
-                try:
-                    event = self.events.get(timeout=CLIENT_CHECK_S)
-                except queue.Empty:
-                    if self.process.poll() is not None:  # a forked child keeps the pipes open
-                        self.events.put({"type": "ended"})
-                    elif not is_connected():
-                        self.interrupt()
-                    elif time.monotonic() > sent_s + KEEPALIVE_S:
-                        yield {"type": "keepalive"}
-                        sent_s = time.monotonic()
-                    continue
-                sent_s = time.monotonic()
-                if event["type"] == "ended":
-                    self.stop()
-                    value = "the context has ended, and its variables are lost"
-                    yield {"type": "error", "name": "Ended", "value": value, "traceback": value}
-                    return
-                if event["type"] == "number_of_executions":
-                    last = event
-                elif event["type"] != "mark":
-                    yield event
-                    continue
-                marks_left -= 1
-            yield last
+            if event["type"] == "ended":
+                self.stop()
+                value = "the context has ended, and its variables are lost"
+                yield {"type": "error", "name": "Ended", "value": value, "traceback": value}
+                return
+            if event["type"] == "number_of_executions":
+                last = event
+            elif event["type"] != "mark":
+                yield event
+                continue
+            marks_left -= 1
+        yield last
 
     def interrupt(self):
         """Interrupt the code that the process runs."""
@@ -283,6 +293,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
             raise ValueError("code must be a string")
         if body.get("context_id") and body.get("language"):
             raise ValueError("context_id and language exclude each other")
+        environment = body.get("env_vars") or {}
+        for name, value in environment.items():
+            if not name or "=" in name or "\0" in f"{name}{value}":
+                raise ValueError(f"env_vars: the name or the value of {name!r} is not valid")
         context_id = body.get("context_id")
         language = find_language(body.get("language"))
         # The response does not wait for Python, which starts with the server, because clients wait
@@ -305,13 +319,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 self.send_chunk(b"")
             return
         is_open = True
-        for event in context.run(body["code"], body.get("env_vars") or {}, self.is_connected):
+        for event in context.run(body["code"], environment, self.is_connected):
             if is_open:
                 try:
                     self.send_chunk(json.dumps(event).encode() + b"\n")
                 except OSError:
                     is_open = False
-                    context.interrupt()
+                    # With a keepalive, the code that runs may belong to another client.
+                    if event["type"] != "keepalive":
+                        context.interrupt()
         if is_open:
             with contextlib.suppress(OSError):
                 self.send_chunk(b"")
@@ -341,8 +357,9 @@ def start_python():
 
 def main():
     """Run the server."""
-    threading.Thread(target=start_python, daemon=True).start()
+    # Listen first: a second server must fail before it starts a kernel.
     server = http.server.ThreadingHTTPServer(("127.0.0.1", PORT), Handler)
+    threading.Thread(target=start_python, daemon=True).start()
     server.daemon_threads = True
     server.serve_forever()
 

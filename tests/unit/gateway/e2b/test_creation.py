@@ -6,9 +6,16 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+    RequestIdReusedError,
+)
 from prism_gateway.e2b.api import creation
 from prism_gateway.e2b.settings import Settings
+from prism_gateway.e2b.templates.labels import Details, TemplateImage
+from prism_gateway.e2b.templates.programs import TemplateSettings
 
 
 class AskedError(Exception):
@@ -72,3 +79,33 @@ async def test_a_failed_cleanup_does_not_hide_the_first_error(
     monkeypatch.setattr(creation, "delete_sandbox", AsyncMock(side_effect=PrismError("second")))
     with pytest.raises(PrismError, match="first"):
         await create({})
+
+
+async def test_a_repeated_request_gets_its_sandbox_although_the_template_has_a_checkpoint_now(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    images: dict[str, str] = {}
+
+    async def start_sandbox(
+        _: object, request: pb.CreateSandboxRequest, **__: bool
+    ) -> tuple[None, pb.Sandbox]:
+        if images.setdefault(request.request_id, request.spec.image) != request.spec.image:
+            raise RequestIdReusedError("the request is different")
+        return None, pb.Sandbox(id=request.request_id)
+
+    snapshot = Mock(spec=["name", "memory_format", "redundancy", "spec"])
+    snapshot.name = "prepared"
+    snapshot.spec = pb.SandboxSpec()
+    program = TemplateSettings(TemplateImage(Details(start="serve")))
+    monkeypatch.setattr(creation, "find_template_settings", AsyncMock(return_value=program))
+    monkeypatch.setattr(creation, "prepared_name", lambda *_: "prepared")
+    snapshots = AsyncMock(side_effect=[NotFoundError("none yet"), snapshot])
+    monkeypatch.setattr(creation, "get_snapshot", snapshots)
+    monkeypatch.setattr(creation, "start_sandbox", start_sandbox)
+    monkeypatch.setattr(program, "start", AsyncMock())
+    for name in ("add_user", "prepare", "wait_for_start"):
+        monkeypatch.setattr(creation, name, AsyncMock())
+    settings = Settings(Mock(), Mock(), "host", "localhost", has_internet=True)
+    for _ in range(2):
+        await creation.create(lambda _: Mock(), {}, settings, {"idempotency-key": "a"})
+    assert len(images) == 1

@@ -190,3 +190,20 @@ def test_a_truncated_result_ends_its_context() -> None:
     events: queue.Queue[Event] = queue.Queue()
     server.Context.read_results(io.StringIO('{"type": "res'), events)
     assert events.get_nowait() == {"type": "ended"}
+
+
+def test_the_environment_of_a_bash_cell_only_hides_earlier_variables(bash: Cells) -> None:
+    bash.run("export WORD=earlier")
+    assert bash.print("echo $WORD", WORD="secret") == "secret\n"
+    assert bash.print("echo $WORD; declare -p | grep 'secre[t]' || true") == "earlier\n"
+
+
+def test_a_cell_that_waits_for_another_keeps_its_connection_or_is_dropped(
+    bash: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "KEEPALIVE_S", 0)
+    first = bash.context.run("echo a", {}, lambda: True)
+    next(first)
+    answers = iter((True, False))
+    assert list(bash.context.run("echo b", {}, lambda: next(answers))) == [{"type": "keepalive"}]
+    assert list(first)[-1]["execution_count"] == 1
