@@ -2,7 +2,7 @@
 import { type ComponentChildren, createContext } from "preact";
 import { useContext, useEffect, useRef, useState } from "preact/hooks";
 import { type ApiError, getAll } from "./api";
-import { type Load, type Loaded, useData, useInterval } from "./state";
+import { type Load, type Loaded, useData, usePolling } from "./state";
 import type { Cluster, Node } from "./types";
 import { useWatch } from "./watch";
 
@@ -35,10 +35,10 @@ const REPORT_MS_PER_NODE = 100;
  * changes of these fields: any control node can serve it, and only the leader measures them.
  */
 function useReports(): Map<string, Pick<Node, "total" | "used" | "shortage" | "protectionLag">> {
-  const { data, reload } = useData(
+  const { data, error, reload } = useData(
     (signal) => getAll<{ nodes?: Node[] }>("/v1/nodes", "nodes", signal), "reports",
   );
-  useInterval(reload, Math.max(REPORT_MS, REPORT_MS_PER_NODE * (data?.nodes?.length ?? 0)));
+  usePolling({ data, error, reload }, Math.max(REPORT_MS, REPORT_MS_PER_NODE * (data?.nodes?.length ?? 0)));
   return new Map((data?.nodes ?? []).map(({ id, total, used, shortage, protectionLag }) => [id, { total, used, shortage, protectionLag }]));
 }
 

@@ -76,9 +76,9 @@ export function enumLabel(name: string | undefined, prefix: string): string {
 }
 
 /** "KEY=VALUE, …" → an object. Throws an Error that names the invalid entry. */
-export function parsePairs(text: string): Record<string, string> {
+export function parsePairs(text: string, separator = /[,\n]/): Record<string, string> {
   const pairs: Record<string, string> = {};
-  for (const each of text.split(/[,\n]/).map((line) => line.trim())) {
+  for (const each of text.split(separator).map((line) => line.trim())) {
     if (!each) continue;
     const at = each.indexOf("=");
     if (at < 1) throw new Error(`${each}: write KEY=VALUE`);

@@ -4,7 +4,7 @@ import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preac
 import { ApiError, chooseProject, chosenProject, chosenRegion, getAll, link, request, whenSignedOut } from "./api";
 import { ClusterWatch, useList } from "./cluster";
 import { enumLabel } from "./format";
-import { Notices } from "./notices";
+import { attempt, Notices } from "./notices";
 import { ClusterPage } from "./pages/cluster";
 import { HistoriesPage } from "./pages/histories";
 import { ImagesPage } from "./pages/images";
@@ -18,7 +18,7 @@ import { RegionChoice, RegionsWatch, UnreachableRegion, useShownRegion } from ".
 import { hasRole, SessionContext } from "./roles";
 import { clearDataOfOtherUser, SignIn, signOut } from "./session";
 import { keepLinkToken, LinkSignIn, takeLinkToken } from "./sign_in_link";
-import { type Route, readRoute, retryMs, toApiError, useRoute } from "./state";
+import { type Route, readRoute, replaceRoute, retryMs, toApiError, useRoute } from "./state";
 import "./style.css";
 import type { Project, Session } from "./types";
 import { Loading, Problem } from "./ui";
@@ -52,7 +52,8 @@ function ProjectChoice() {
     const isGone = error?.status === 404 || (data && !projects.some(({ name }) => name === chosenProject()));
     if (!chosenProject() || !isGone) return;
     chooseProject("");
-    location.reload();
+    // The URL also names the project, and would choose it again.
+    replaceRoute(link(readRoute().path[0]));
   }, [data, error]);
   if (projects.length < 2) return null;
   return (
@@ -60,11 +61,7 @@ function ProjectChoice() {
       <span>Project</span>
       <select
         aria-label="Project"
-        onChange={(event) => {
-          chooseProject(event.currentTarget.value);
-          location.hash = link(readRoute().path[0], {}, "");
-          location.reload();
-        }}
+        onChange={(event) => (location.hash = link(readRoute().path[0], {}, event.currentTarget.value))}
       >
         {projects.map(({ name }) => (
           <option key={name} selected={name === (chosenProject() || "default")}>{name}</option>
@@ -74,19 +71,19 @@ function ProjectChoice() {
   );
 }
 
-/** Remounts the pages and restarts their watches when the region changes. */
+/** Remounts the pages and restarts their watches when the region or the project changes. */
 function InRegion({ session }: { session: Session }) {
   const route = useRoute();
-  return <ClusterWatch key={chosenRegion()}><Frame session={session} route={route} /></ClusterWatch>;
+  // Links name the project, so the Back button can change it too.
+  const project = route.query.get("project");
+  if (!hasRole(session, "OPERATOR")) chooseProject(""); // an operator may have used this tab before
+  else if (project) chooseProject(project);
+  return <ClusterWatch key={`${chosenRegion()}/${chosenProject()}`}><Frame session={session} route={route} /></ClusterWatch>;
 }
 
 function Frame({ session, route }: { session: Session; route: Route }) {
   const region = useShownRegion();
   const { caller } = session;
-  // Links to sandboxes of other projects name the project.
-  const project = route.query.get("project");
-  if (!hasRole(session, "OPERATOR")) chooseProject(""); // an operator may have used this tab before
-  else if (project) chooseProject(project);
   const pages = PAGES.filter((each) => !each.role || hasRole(session, each.role));
   const page = pages.find((each) => each.path === route.path[0]) ?? pages[0];
   useEffect(() => {
@@ -127,7 +124,7 @@ function Frame({ session, route }: { session: Session; route: Route }) {
               <span title={`Role: ${enumLabel(caller?.role, "ROLE_").toLowerCase()}`}>
                 {caller?.name}{!hasRole(session, "OPERATOR") && caller?.project && ` in ${caller.project}`}
               </span>
-              <button type="button" class="plain" onClick={signOut}>Sign out</button>
+              <button type="button" class="plain" onClick={() => attempt(signOut)}>Sign out</button>
             </>
           ) : (
             <span title="Everybody who can connect may do everything. `prismctl token create` changes that.">
@@ -179,7 +176,7 @@ function App() {
       setLinkToken("");
       void load();
     };
-    return <LinkSignIn token={linkToken} session={session} onDone={onDone} />;
+    return <LinkSignIn key={linkToken} token={linkToken} session={session} onDone={onDone} />;
   }
   if (session?.tokensRequired && !session.signedIn) {
     return <SignIn onDone={load} error={error} provider={session.provider} />;

@@ -1,9 +1,9 @@
 // The list of regions, their reachability, and the choice of the region that the pages show.
 import { type ComponentChildren, createContext } from "preact";
-import { useCallback, useContext } from "preact/hooks";
+import { useContext } from "preact/hooks";
 import { chosenRegion, get, inRegion, link } from "./api";
 import { ago, count, dateTime, plural } from "./format";
-import { readRoute, useClock, useData, useInterval } from "./state";
+import { readRoute, useClock, useData, usePolling } from "./state";
 import type { Region } from "./types";
 
 const RELOAD_MS = 2000;
@@ -12,12 +12,12 @@ const RegionsContext = createContext<Region[]>([]);
 
 /** Polls the gateway's own region for the list of regions, and provides it to the child components. */
 export function RegionsWatch({ children }: { children: ComponentChildren }) {
-  const { data, reload } = useData(
+  const { data, error, reload } = useData(
     (signal) => get<{ regions?: Region[] }>("/v1/regions", inRegion("here"), signal), "regions",
   );
   const regions = data?.regions ?? [];
   // Most clusters are not part of a federation, and need no polling.
-  useInterval(useCallback(() => regions.length > 0 && reload(), [data]), RELOAD_MS);
+  usePolling({ data, error, reload }, regions.length ? RELOAD_MS : undefined);
   return <RegionsContext.Provider value={regions}>{children}</RegionsContext.Provider>;
 }
 

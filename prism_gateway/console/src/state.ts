@@ -8,9 +8,18 @@ export interface Route {
   query: URLSearchParams;
 }
 
+/** Decodes a segment of a path. A segment with a stray "%" stays as it is. */
+function decodeSegment(text: string): string {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
 export function readRoute(): Route {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
-  return { path: path.split("/").map(decodeURIComponent), query: new URLSearchParams(query) };
+  return { path: path.split("/").map(decodeSegment), query: new URLSearchParams(query) };
 }
 
 /** Navigates to another URL, without a new entry for the browser's Back button. */
@@ -101,16 +110,23 @@ export function useData<T>(load: Load<T>, key: string): Loaded<T> {
 export const toApiError = (error: unknown): ApiError =>
   error instanceof ApiError ? error : new ApiError(0, "", String((error as Error)?.message ?? error));
 
-/** Calls a function every `intervalMs`. */
-export function useInterval(act: () => void, intervalMs: number): void {
+/**
+ * Reloads data `pauseMs` after each answer, or never if that is undefined. A fixed interval would cancel every
+ * request that takes longer.
+ */
+export function usePolling({ data, error, reload }: Loaded<unknown>, pauseMs: number | undefined): void {
   useEffect(() => {
-    const timer = setInterval(act, intervalMs);
-    return () => clearInterval(timer);
-  }, [act, intervalMs]);
+    if ((!data && !error) || pauseMs === undefined) return;
+    const timer = setTimeout(reload, pauseMs);
+    return () => clearTimeout(timer);
+  }, [data, error, pauseMs]);
 }
 
 /** Renders again every `intervalMs`, so that relative times stay current. */
 export function useClock(intervalMs = 1000): void {
   const [, setReloadCount] = useState(0);
-  useInterval(useCallback(() => setReloadCount((old) => old + 1), []), intervalMs);
+  useEffect(() => {
+    const timer = setInterval(() => setReloadCount((old) => old + 1), intervalMs);
+    return () => clearInterval(timer);
+  }, [intervalMs]);
 }

@@ -1,8 +1,7 @@
 // Says which steps would be lost with their node, and why.
-import { useEffect } from "preact/hooks";
 import { encodeSegment, get } from "../api";
 import { duration, escapeControls, plural } from "../format";
-import { useData } from "../state";
+import { useData, usePolling } from "../state";
 import type { ProtectionLag } from "../types";
 import type { History } from "./data";
 
@@ -19,12 +18,7 @@ export function describeLag({ steps, sinceTime, reason = "" }: ProtectionLag): s
 /** Shows a warning while the steps of a sandbox cannot be replicated. `shown` is a problem that the page already shows. */
 export function ProtectionWarning({ sandboxId, shown }: { sandboxId: string; shown?: string }) {
   const { data, error, reload } = useData((signal) => get<History>(`/v1/histories/${encodeSegment(sandboxId)}`, {}, signal), sandboxId);
-  // The pause begins after each answer. A fixed interval would cancel every request that waits for a silent node.
-  useEffect(() => {
-    if ((!data && !error) || data?.expireTime) return;
-    const timer = setTimeout(reload, POLL_MS);
-    return () => clearTimeout(timer);
-  }, [data, error]);
+  usePolling({ data, error, reload }, data?.expireTime ? undefined : POLL_MS);
   const lag = data?.protectionLag;
   const unknown = error?.message ?? (lag?.steps ? "" : data?.warning);
   if (unknown) {

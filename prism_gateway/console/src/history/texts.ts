@@ -5,18 +5,20 @@ import type { Step } from "./data";
 const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'"'"'`)}'`);
 
 const SCRIPT_OPTIONS = ["-c", "-lc", "-l -c", "--login -c"];
+/** The programs for which these options are followed by a script. */
+const SHELL = /(^|\/)(sh|ash|bash|dash|fish|ksh|zsh)$/;
 
 /** Returns the command of a step as one string. For `sh -c`, returns only the script. */
 export function rawCommandOf({ argv = [], kind }: Step): string {
   if (kind === "STEP_KIND_MARK") return argv.join(" ");
-  const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && argv[0].endsWith("sh");
+  const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && SHELL.test(argv[0]);
   return isScript ? argv[argv.length - 1] : argv.map(quote).join(" ");
 }
 
 export const commandOf = (step: Step): string => escapeControls(rawCommandOf(step));
 
 export const decodeOutput = ({ output = "" }: Step): string =>
-  new TextDecoder().decode(Uint8Array.from(atob(output), (each) => each.charCodeAt(0)));
+  new TextDecoder("utf-8", { ignoreBOM: true }).decode(Uint8Array.from(atob(output), (each) => each.charCodeAt(0)));
 
 /** Returns the output without colours. Unlike a terminal, the page never overwrites earlier text. */
 export const outputOf = (step: Step): string =>

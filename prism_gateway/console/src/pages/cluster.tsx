@@ -7,7 +7,7 @@ import { describeLag } from "../history/protection";
 import { attempt, notify } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
-import { useClock, useData, useInterval } from "../state";
+import { useClock, useData, usePolling } from "../state";
 import type { Amounts, Cluster, Node, ControlNode } from "../types";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Meter, Problem, State } from "../ui";
 import { Events } from "./events";
@@ -61,6 +61,8 @@ export function ClusterPage() {
   );
 }
 
+const isBroken = ({ runtimes = [] }: Node): boolean => runtimes.length > 0 && !runtimes.some((each) => each.ready);
+
 function Health({ cluster, nodes }: Overview) {
   const problems = [...(cluster.warnings ?? [])];
   if (!cluster.leaderId) problems.unshift("The cluster has no leader. Changes wait until a majority of the control nodes is reachable.");
@@ -69,6 +71,7 @@ function Health({ cluster, nodes }: Overview) {
   }
   for (const node of nodes) {
     if (node.state !== "NODE_STATE_READY") problems.push(`The node ${node.name} does not answer.`);
+    else if (isBroken(node)) problems.push(`The node ${node.name} cannot run sandboxes.`);
     else if (node.shortage) problems.push(`The node ${node.name} takes no new sandboxes: it ${node.shortage}.`);
   }
   for (const region of useRegions()) {
@@ -135,7 +138,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
   return (
     <div class="cards">
       {nodes.map((node) => {
-        const broken = !!node.runtimes?.length && !node.runtimes.some((each) => each.ready);
+        const broken = isBroken(node);
         return (
           <article class="card" key={node.id}>
             <header>
@@ -169,8 +172,9 @@ function Nodes({ nodes }: { nodes: Node[] }) {
           }}
         >
           <p>
-            The node gets no new sandboxes. Sandboxes that may move start again elsewhere, without their files. The
-            others are deleted after this time, with their files, unless they are stopped.
+            The node gets no new sandboxes. Sandboxes that can be paused to disk or restored move with their files.
+            Those that may only be rescheduled start again elsewhere, without their files. The others are deleted
+            after this time, with their files, unless they are stopped.
           </p>
           <OnlyCopies node={draining} />
           <Field label="Minutes">
@@ -225,7 +229,7 @@ function UnreachableNode({ node }: { node: Node }) {
 /** Lists the data that would be lost with a node. GetNode returns this, but the list of nodes does not. */
 function OnlyCopies({ node }: { node: Node }) {
   const { data, error, reload } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
-  useInterval(reload, 5000);
+  usePolling({ data, error, reload }, 5000);
   if (!data || error) return <p class="note">Checking whether data is still on this node…</p>;
   if (!data.onlyCopies?.length && !data.moving && !data.staying?.length) {
     return data.drainTime && !data.sandboxes ? <p class="note good" role="status">Drained. You can stop this node.</p> : null;

@@ -97,7 +97,7 @@ export function ImagesPage() {
             reload();
           }}
         >
-          <p>It is removed from all nodes. A new sandbox would pull it again.</p>
+          <p>It is removed from all nodes. If it comes from a registry, a new sandbox would pull it again.</p>
         </Dialog>
       )}
     </>

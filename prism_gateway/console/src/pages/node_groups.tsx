@@ -2,7 +2,7 @@
 import { get, encodeSegment } from "../api";
 import { ago, count, dateTime, plural } from "../format";
 import { Graph } from "../graph";
-import { useData, useInterval } from "../state";
+import { useData, usePolling } from "../state";
 
 interface Note {
   time: string;
@@ -39,8 +39,8 @@ async function load(signal: AbortSignal): Promise<NodeGroup[]> {
 
 /** Shows nothing if the cluster has no node groups. */
 export function NodeGroups() {
-  const { data, reload } = useData(load, "node groups");
-  useInterval(reload, RELOAD_MS);
+  const { data, error, reload } = useData(load, "node groups");
+  usePolling({ data, error, reload }, RELOAD_MS);
   if (!data?.length) return null;
   return (
     <section>

@@ -74,6 +74,13 @@ export function SecretsPage() {
 }
 
 function StoreSecret({ old, onClose, onDone }: { old?: Secret; onClose: () => void; onDone: () => void }) {
+  const [isRefused, setRefused] = useState(false);
+  // The browser would replace the line ends with spaces, and nobody could see that in a password field.
+  const onPaste = (event: ClipboardEvent) => {
+    const hasLines = /[\r\n]/.test(event.clipboardData?.getData("text").trimEnd() ?? "");
+    if (hasLines) event.preventDefault();
+    setRefused(hasLines);
+  };
   return (
     <Dialog
       title={old ? `New value for ${old.name}` : "New secret"} action="Store" onClose={onClose}
@@ -90,8 +97,9 @@ function StoreSecret({ old, onClose, onDone }: { old?: Secret; onClose: () => vo
         </Field>
       )}
       <Field label="Value">
-        {(id) => <input id={id} name="value" type="password" required autocomplete="new-password" autofocus={Boolean(old)} />}
+        {(id) => <input id={id} name="value" type="password" required autocomplete="new-password" autofocus={Boolean(old)} onPaste={onPaste} />}
       </Field>
+      {isRefused && <Problem error={new Error("This field takes only one line. For several lines, use prismctl secret create.")} />}
       {!old && (
         <Field
           label="Only for the hosts" hint="Programs then see a placeholder, and the node adds the secret to requests to these hosts."

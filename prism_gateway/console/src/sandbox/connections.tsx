@@ -4,7 +4,7 @@ import { address, get, encodeSegment, request } from "../api";
 import { ago, bytes, count, dateTime, plural } from "../format";
 import { attempt } from "../notices";
 import { useRole } from "../roles";
-import { useData, useInterval } from "../state";
+import { useData, usePolling } from "../state";
 import type { Connection, ConnectionLog, NetworkRule, Sandbox } from "../types";
 import { Empty, Loading, Problem } from "../ui";
 import { NotRunning } from "./not_running";
@@ -23,7 +23,7 @@ function Log({ sandbox }: { sandbox: Sandbox }) {
   const [onlyRefused, setOnlyRefused] = useState(false);
   const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/connections`;
   const { data, error, reload } = useData((signal) => get<ConnectionLog>(path, { onlyRefused }, signal), `${sandbox.id} ${onlyRefused}`);
-  useInterval(reload, RELOAD_MS);
+  usePolling({ data, error, reload }, RELOAD_MS);
   const { connections = [], dropped } = data ?? {};
   return (
     <>

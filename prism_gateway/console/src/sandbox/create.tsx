@@ -21,7 +21,7 @@ export function readSpec(form: FormData): SandboxSpec {
   if (text(form, "ttl")) spec.ttl = `${parseDuration(text(form, "ttl"))}s`;
   if (text(form, "idle")) spec.idleTimeout = `${parseDuration(text(form, "idle"))}s`;
   spec.labels = { ...parsePairs(text(form, "labels")), ...parsePublicPorts(text(form, "ports")) };
-  spec.env = parsePairs(text(form, "env"));
+  spec.env = parsePairs(text(form, "env"), /\n/);
   const names = text(form, "names").split(/[\s,]+/).filter(Boolean);
   if (names.length) spec.network = { mode: "NETWORK_MODE_EGRESS", allowDns: names.map((name) => ({ name })) };
   spec.priority = PRIORITIES[text(form, "priority")];
@@ -88,7 +88,7 @@ export function CreateSandbox({ image, onClose }: { image?: string; onClose: () 
             {(id) => <input id={id} name="ports" placeholder="none, or 8000" />}
           </Field>
           <Field label="Labels">{(id) => <textarea id={id} name="labels" rows={2} placeholder="team=web" />}</Field>
-          <Field label="Environment variables">
+          <Field label="Environment variables" hint="One in each line.">
             {(id) => <textarea id={id} name="env" rows={2} placeholder="DEBUG=1" />}
           </Field>
         </div>

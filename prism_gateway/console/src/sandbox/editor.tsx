@@ -6,6 +6,9 @@ import { Dialog, Loading, Problem } from "../ui";
 
 export const EDITABLE_BYTES_MAX = 1024 * 1024;
 
+/** Returns the line ends of a text, each kind once, in the order of their first use. */
+const lineEndsOf = (text: string): string[] => [...new Set(text.match(/\r\n?|\n/g))];
+
 const key = (link: string): string => `draft ${link}`;
 
 function keepDraft(link: string, path: string, draft: string): void {
@@ -60,11 +63,10 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
     <Dialog
       title={path} action="Save" isWide onClose={onClose}
       mayClose={() => (isDone.current = !isChanged() || confirm("Close the file without saving your changes?"))}
-      onSubmit={async (form) => {
+      onSubmit={async () => {
         if (text === undefined) return;
-        // Forms always have CRLF line ends. The file keeps its own.
-        const lineEnd = text.includes("\r\n") ? "\r\n" : "\n";
-        const changed = String(form.get("text")).replaceAll("\r\n", lineEnd);
+        const [lineEnd = "\n"] = lineEndsOf(text);
+        const changed = element.current!.value.replaceAll("\n", lineEnd);
         await request("PUT", link, new Blob([changed]));
         isDone.current = true;
         notify(`${path} is saved.`);
@@ -72,6 +74,9 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
     >
       {error !== undefined ? <Problem error={error} /> : text === undefined ? <Loading /> : (
         <>
+          {lineEndsOf(text).length > 1 && (
+            <p class="note">This file has different line ends. If you save it, all of them become like the first one.</p>
+          )}
           {draft !== undefined && (
             <p class="quiet" role="status">
               These are your earlier changes, which are not saved.{" "}
@@ -82,7 +87,7 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
             </p>
           )}
           <textarea
-            ref={element} class="editor" name="text" aria-label={`Text of ${path}`} spellcheck={false} defaultValue={draft ?? text}
+            ref={element} class="editor" aria-label={`Text of ${path}`} spellcheck={false} defaultValue={draft ?? text}
             onKeyDown={(event) => {
               if (!(event.ctrlKey || event.metaKey) || event.key !== "s") return;
               event.preventDefault();

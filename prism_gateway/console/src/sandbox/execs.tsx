@@ -1,7 +1,7 @@
 // The commands that run or ran in a sandbox.
 import { useState } from "preact/hooks";
 import { fullName, link, encodeSegment, post } from "../api";
-import { ago, dateTime } from "../format";
+import { ago, dateTime, escapeControls } from "../format";
 import { attempt } from "../notices";
 import { useRole } from "../roles";
 import { useClock } from "../state";
@@ -16,11 +16,12 @@ const ON_NODE = ["READY", "PAUSED", "SAVED", "STOPPING", "STOPPED", "FAILED"];
 
 /** Returns the command line, or "Terminal" for the shells that the console starts. */
 const describe = ({ argv = [], execId }: ExecInfo): string =>
-  argv.join() === SHELL.join() ? "Terminal" : argv.join(" ") || execId;
+  argv.join() === SHELL.join() ? "Terminal" : escapeControls(argv.join(" ")) || execId;
 
 function result(exec: ExecInfo): [string, string] {
   if (exec.running) return ["good", "Running"];
-  const { exitCode = 0, reason } = exec.exit ?? {};
+  if (!exec.exit) return ["still", "No status"];
+  const { exitCode = 0, reason } = exec.exit;
   if (exitCode === 0) return ["still", "Done"];
   return ["bad", reason ? reason.replaceAll("_", " ").toLowerCase() : `Exit status ${exitCode}`];
 }
@@ -64,7 +65,7 @@ export function Execs({ sandbox }: { sandbox: Sandbox }) {
           const [tone, text] = result(exec);
           return (
             <tr key={exec.execId}>
-              <td class="mono cut" title={exec.argv?.join(" ")}>{describe(exec)}</td>
+              <td class="mono cut" title={escapeControls(exec.argv?.join(" ") ?? "")}>{describe(exec)}</td>
               <td><span class={`state ${tone}`}>{text}</span></td>
               <td class="wide" title={dateTime(exec.startTime)}>{ago(exec.startTime)}</td>
               <td class="end">

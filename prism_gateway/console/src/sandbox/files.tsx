@@ -1,20 +1,31 @@
 // The files of a sandbox: browse, upload and download them, and edit small ones.
 import { useState } from "preact/hooks";
 import { address, fullName, get, link, encodeSegment, post, remove } from "../api";
-import { ago, bytes, dateTime } from "../format";
+import { ago, bytes, dateTime, escapeControls } from "../format";
 import { attempt } from "../notices";
-import { useClock, useData, useRoute } from "../state";
+import { toApiError, useClock, useData, useRoute } from "../state";
 import type { FileInfo, Sandbox } from "../types";
 import { copyText, Dialog, Empty, Field, Loading, Menu, Problem } from "../ui";
 import { Editor, EDITABLE_BYTES_MAX } from "./editor";
 import { useWatch } from "../watch";
 import { NotRunning } from "./not_running";
-import { type Upload, uploadAll, Uploads } from "./uploads";
+import { send, type Upload, uploadAll, Uploads } from "./uploads";
 
 const FIRST_DIRECTORY = "/workspace";
 
 const join = (directory: string, name: string): string => `${directory === "/" ? "" : directory}/${name}`;
 const nameOf = (path: string): string => path.slice(path.lastIndexOf("/") + 1);
+
+/** Throws an Error if a path exists. Writing or moving a file to it would replace it without a question. */
+async function checkUnused(base: string, path: string): Promise<void> {
+  try {
+    await get(`${base}:stat`, { path });
+  } catch (error) {
+    if (toApiError(error).status === 404) return;
+    throw error;
+  }
+  throw new Error(`${path} exists already. Choose another name.`);
+}
 
 interface NamePrompt {
   title: string;
@@ -86,7 +97,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
             <button
               type="button" class="plain" key={index}
               onClick={() => setDirectory(`/${names.slice(0, index + 1).join("/")}`)}
-            >{name}</button>
+            >{escapeControls(name)}</button>
           ))}
         </nav>
         <label class="button">
@@ -104,7 +115,8 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
             title: "New file", action: "Create",
             run: async (name) => {
               const path = join(directory, name);
-              await uploadAll([new File([], name)], () => address(base, { path }), () => {}, reload);
+              await checkUnused(base, path);
+              await send("PUT", address(base, { path }), new File([], name), () => {});
               setEdited(path);
             },
           })}>New file…</button>
@@ -134,8 +146,13 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
                 key={file.path} file={file} link={address(base, { path: file.path })}
                 onOpen={() => (isDirectory(file) ? setDirectory(file.path) : setEdited(file.path))}
                 onRename={() => setNamePrompt({
-                  title: `Rename ${nameOf(file.path)}`, action: "Rename", name: nameOf(file.path),
-                  run: (name) => post(`${base}:move`, { sourcePath: file.path, targetPath: join(directory, name) }),
+                  title: `Rename ${escapeControls(nameOf(file.path))}`, action: "Rename", name: nameOf(file.path),
+                  run: async (name) => {
+                    if (name === nameOf(file.path)) return;
+                    const targetPath = join(directory, name);
+                    await checkUnused(base, targetPath);
+                    await post(`${base}:move`, { sourcePath: file.path, targetPath });
+                  },
                 })}
                 onRemove={() => setRemoved(file)}
               />
@@ -162,7 +179,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
       )}
       {removed && (
         <Dialog
-          title={`Delete ${nameOf(removed.path)}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
+          title={`Delete ${escapeControls(nameOf(removed.path))}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
           onSubmit={async () => {
             await remove(base, { path: removed.path, recursive: isDirectory(removed) });
             reload();
@@ -179,7 +196,7 @@ const isDirectory = (file: FileInfo): boolean => file.type === "FILE_TYPE_DIRECT
 
 function Row(props: { file: FileInfo; link: string; onOpen: () => void; onRename: () => void; onRemove: () => void }) {
   const { file, link } = props;
-  const name = nameOf(file.path);
+  const name = escapeControls(nameOf(file.path));
   const size = file.sizeBytes ?? 0;
   const isFile = file.type === "FILE_TYPE_REGULAR";
   const opens = isDirectory(file) || (isFile && size <= EDITABLE_BYTES_MAX);
@@ -188,7 +205,7 @@ function Row(props: { file: FileInfo; link: string; onOpen: () => void; onRename
       <td class={isDirectory(file) ? "directory" : "file"}>
         {opens ? <button type="button" class="link" onClick={props.onOpen}>{name}</button>
           : isFile ? <a href={link} download={name}>{name}</a>
-            : <span>{name}{file.linkTarget && ` → ${file.linkTarget}`}</span>}
+            : <span>{name}{file.linkTarget && ` → ${escapeControls(file.linkTarget)}`}</span>}
       </td>
       <td>{isFile ? bytes(size) : ""}</td>
       <td class="wide" title={dateTime(file.modifyTime)}>{ago(file.modifyTime)}</td>

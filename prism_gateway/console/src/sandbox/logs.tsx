@@ -6,7 +6,11 @@ import type { Sandbox } from "../types";
 import { Empty, Problem } from "../ui";
 
 const LINES_MAX = 5000;
+/** Of a longer line, only the end is kept. A progress bar can write to one line for hours. */
+const LINE_LENGTH_MAX = 20_000;
 const SHOW_MS = 100;
+/** States in which a sandbox has output, but no program can add to it. */
+const INACTIVE = ["SAVED", "STOPPED", "QUEUED", "FAILED"];
 /** Colours and movements of the cursor, which mean nothing outside of a terminal. */
 const CONTROLS = /\x1b(?:\[[0-9;?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-_])|[\x00-\x08\x0b-\x1f\x7f]/g;
 
@@ -48,6 +52,9 @@ class Lines {
         };
         this.all.push(source.line);
       }
+      if (source.line && source.line.text.length > LINE_LENGTH_MAX) {
+        source.line.text = `[…] ${source.line.text.slice(-LINE_LENGTH_MAX)}`;
+      }
       if (!isLast) source.line = undefined;
     });
     if (this.all.length > LINES_MAX * 1.2) this.all = this.all.slice(-LINES_MAX);
@@ -62,7 +69,9 @@ export function Logs({ sandbox }: { sandbox: Sandbox }) {
   const [filter, setFilter] = useState("");
   const [isFollowing, setFollowing] = useState(true);
   const element = useRef<HTMLPreElement>(null);
-  const hasOutput = !["PENDING", "SCHEDULED", "DELETED"].includes(sandbox.state.replace("SANDBOX_STATE_", ""));
+  const state = sandbox.state.replace("SANDBOX_STATE_", "");
+  const hasOutput = !["PENDING", "SCHEDULED", "DELETED"].includes(state);
+  const follow = !INACTIVE.includes(state);
   useEffect(() => {
     if (!hasOutput) return;
     const controller = new AbortController();
@@ -85,7 +94,7 @@ export function Logs({ sandbox }: { sandbox: Sandbox }) {
       };
       try {
         const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/logs`;
-        await watch<Output>(path, { follow: true, tailLines: LINES_MAX }, controller.signal, onOutput, () => {
+        await watch<Output>(path, { follow, tailLines: LINES_MAX }, controller.signal, onOutput, () => {
           failures = 0;
           setError(undefined);
         });
@@ -102,7 +111,8 @@ export function Logs({ sandbox }: { sandbox: Sandbox }) {
       clearTimeout(timer);
       clearTimeout(retryTimer);
     };
-  }, [sandbox.id, hasOutput]);
+    // The stream ends with the sandbox's programs, so each start needs a new one.
+  }, [sandbox.id, sandbox.epoch, state]);
   useEffect(() => {
     if (isFollowing) element.current?.scrollTo(0, element.current.scrollHeight);
   });

@@ -1,6 +1,6 @@
 // The overview tab of a sandbox.
 import { useState } from "preact/hooks";
-import { ago, bytes, cores, count, dateTime, PRIORITIES, shortImage, until, enumLabel } from "../format";
+import { ago, bytes, cores, count, dateTime, plural, PRIORITIES, shortImage, until, enumLabel } from "../format";
 import { ProtectionWarning } from "../history/protection";
 import { userLabels, publicPorts } from "../labels";
 import { useRole } from "../roles";
@@ -41,17 +41,18 @@ const ON_PREEMPTION: Record<string, string> = {
 function Facts({ sandbox }: { sandbox: Sandbox }) {
   const [isComplete, setComplete] = useState(false);
   const { spec = {} } = sandbox;
-  const names = spec.network?.allowDns?.map((each) => each.name).join(", ");
+  const { allow = [], allowDns = [] } = spec.network ?? {};
+  const targets = [...new Set([...allowDns, ...allow].map((each) => each.name || each.cidr))].join(", ");
   const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
     ["Node", sandbox.nodeName],
     ["Created", ago(sandbox.createTime), dateTime(sandbox.createTime)],
     ["Will be deleted", sandbox.expireTime && until(sandbox.expireTime), dateTime(sandbox.expireTime)],
-    ["Network", spec.network?.mode === "NETWORK_MODE_EGRESS" ? `may connect to ${names || "some addresses"}` : "none"],
+    ["Network", spec.network?.mode === "NETWORK_MODE_EGRESS" ? `may connect to ${targets || "some addresses"}` : "none"],
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
     ["Priority", spec.priority ? priorityName(spec.priority) : ""],
-    ["On node loss", spec.onNodeLoss === "ON_NODE_LOSS_RESTORE" ? "goes on on another node" : ""],
+    ["On node loss", spec.onNodeLoss === "ON_NODE_LOSS_RESTORE" ? "continues on another node" : ""],
     ["Not restorable", spec.unprotectedReason],
     ["On preemption", ON_PREEMPTION[spec.onPreemption ?? ""]],
     ["Preemption", sandbox.preemption],
@@ -65,7 +66,7 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
     ["Reserved memory", spec.limits?.reservedMemoryBytes && bytes(spec.limits.reservedMemoryBytes)],
     ["Reserved CPU", spec.limits?.reservedCpuMillicores && cores(spec.limits.reservedCpuMillicores)],
     ["Ready since", sandbox.readyTime && ago(sandbox.readyTime), dateTime(sandbox.readyTime)],
-    ["Started", `${count(sandbox.epoch)} times`],
+    ["Started", plural(sandbox.epoch, "time")],
     ["Why this node", sandbox.nodeName && sandbox.explanation?.join(" ")],
     ["Killed for memory", sandbox.usage?.oomKills && `${count(sandbox.usage.oomKills)} processes`],
     ["Variables", Object.keys(spec.env ?? {}).join(", ")],

@@ -61,12 +61,14 @@ def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
     page.get_by_text("More settings").click()
     page.get_by_label("Priority").select_option("batch")
     page.get_by_label("Devices").fill("test.local/gpu=2")
+    page.get_by_label("Environment variables").fill("OPTIONS=a=1,b=2\nHOSTS=a,b")
     click(page, "Create")
     page.get_by_text("2 test.local/gpu", exact=True).wait_for()
     page.get_by_text("batch", exact=True).wait_for()
     spec = served.call("GET", "sandboxes/wanting").json["spec"]
     assert spec["priority"] == -100
     assert spec["devices"] == {"test.local/gpu": 2}
+    assert spec["env"] == {"OPTIONS": "a=1,b=2", "HOSTS": "a,b"}
     served.call("DELETE", "sandboxes/wanting?force=true")
 
 
@@ -171,6 +173,82 @@ def test_files_can_be_changed(page: Page, served: Gateway, sandbox: Sandbox) -> 
     program.get_by_label(re.compile("^Actions for")).click()
     click(page, "Kill (SIGKILL)")
     program.filter(has_not_text="Running").wait_for()
+
+
+def test_new_file_and_rename_do_not_replace_a_file(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    files = f"sandboxes/{sandbox.id}/files?path=/workspace"
+    served.call("PUT", f"{files}/kept", b"kept")
+    served.call("PUT", f"{files}/other", b"other")
+    page.goto(f"/#/sandboxes/{sandbox.id}/files")
+    for menu, action in (("More actions", "New file…"), ("Actions for other", "Rename…")):
+        page.get_by_label(menu).click()
+        click(page, action)
+        page.get_by_label("Name", exact=True).fill("kept")
+        page.keyboard.press("Enter")
+        page.get_by_text("/workspace/kept exists already").wait_for()
+        click(page, "Cancel")
+    assert served.call("GET", f"{files}/kept").body == b"kept"
+    page.get_by_label("More actions").click()
+    click(page, "New file…")
+    page.get_by_label("Name", exact=True).fill("new")
+    page.keyboard.press("Enter")
+    expect(page.get_by_label("Text of /workspace/new")).to_be_empty()
+
+
+def test_editor_keeps_the_line_ends_of_a_file(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    path = f"sandboxes/{sandbox.id}/files?path=/workspace/run.bat"
+    served.call("PUT", path, b"a\r\nb\r\n")
+    page.goto(f"/#/sandboxes/{sandbox.id}/files")
+    click(page, "run.bat")
+    page.get_by_label("Text of /workspace/run.bat").fill("a\nc\n")
+    click(page, "Save")
+    page.get_by_role("dialog").wait_for(state="detached")
+    assert served.call("GET", path).body == b"a\r\nc\r\n"
+
+
+def test_logs_of_a_stopped_sandbox_are_read_once_and_continue_after_a_start(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    own = f"sandboxes/{sandbox.id}"
+    served.call("POST", f"{own}/execs", {"argv": ["echo", "before"]})
+    served.call("POST", f"{own}:stop", {})
+    wait_for("the stop", lambda: served.call("GET", own).json["state"] == "SANDBOX_STATE_STOPPED")
+    with page.expect_websocket(lambda socket: "/logs" in socket.url) as opened:
+        page.goto(f"/#/{own}/logs")
+    assert "follow=false" in opened.value.url
+    expect(page.get_by_label("Output", exact=True)).to_contain_text("before")
+    click(page, "Start")
+    page.get_by_role("heading").filter(has_text="Ready").wait_for()
+    served.call("POST", f"{own}/execs", {"argv": ["echo", "after"]})
+    expect(page.get_by_label("Output", exact=True)).to_contain_text("after")
+
+
+def test_page_follows_the_project_in_its_address_and_leaves_a_deleted_one(
+    page: Page, served: Gateway
+) -> None:
+    served.call("POST", "projects", {"name": "other"})
+    served.call("POST", "secrets", {"name": "OF_DEFAULT", "value": "value"})
+    page.goto("/#/secrets?project=default")
+    page.get_by_text("OF_DEFAULT").wait_for()
+    page.goto("/#/secrets?project=other")
+    page.get_by_text("There are no secrets yet").wait_for()
+    served.call("DELETE", "projects/other")
+    page.get_by_text("OF_DEFAULT").wait_for()
+    assert "project=" not in page.url
+    served.call("DELETE", "secrets/OF_DEFAULT")
+
+
+def test_secret_with_several_lines_is_not_joined_into_one(page: Page) -> None:
+    page.goto("/#/secrets")
+    click(page, "New secret")
+    page.evaluate("navigator.clipboard.writeText('first\\nsecond')")
+    page.get_by_label("Value").press("Control+v")
+    page.get_by_text("This field takes only one line").wait_for()
+    expect(page.get_by_label("Value")).to_have_value("")
 
 
 #: A page in a sandbox that tries to use the console.
