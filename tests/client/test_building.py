@@ -5,13 +5,16 @@ import io
 import os
 import subprocess
 import tarfile
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.image.v1.image_pb2 import CommitSandboxRequest
 
 from prism_client import ClientError
+from prism_client.aio.building import build
 from prism_client.aio.building.cache import next_key
 from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context, Source
@@ -22,6 +25,7 @@ from prism_client.aio.building.packing import Owner
 from prism_client.aio.building.patterns import Patterns
 from prism_client.aio.building.plan import make_plan, matches_platform, needs_platform
 from prism_client.aio.building.tarballs import is_tarball, unpack
+from prism_contract.errors import PrismError
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
@@ -254,3 +258,127 @@ async def test_cache_volumes_are_limited_and_locked_in_one_order(
     assert len(volumes) == 8
     locked = [f"{call.args[0][1]}:nocopy" for call in files.sandbox.start_exec.call_args_list]
     assert locked == [volumes[name] for name in sorted(volumes)]
+
+
+class Builds:
+    """Runs builds without a cluster, and caches the result of each step."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.root = root
+        self.files = AsyncMock()
+        #: The references of the images that the builds have stored.
+        self.stored: list[str] = []
+        self.sandboxes: list[AsyncMock] = []
+        monkeypatch.setattr(build, "SLOW_S", -1.0)
+        monkeypatch.setattr(build, "StageFiles", self._open_files)
+        monkeypatch.setattr(build, "AsyncSandbox", self._open_sandbox)
+        monkeypatch.setattr(build, "create_sandbox", AsyncMock(return_value=()))
+        monkeypatch.setattr(build, "wait_until", AsyncMock(return_value=Mock(image_digest="a")))
+        images = [Mock(references=self.stored)]
+        monkeypatch.setattr(build, "list_images", AsyncMock(return_value=(images, [])))
+
+    def _open_files(
+        self, _: object, sandbox: AsyncMock, context: Context, find_source: object
+    ) -> AsyncMock:
+        self.files.configure_mock(sandbox=sandbox, context=context, find_source=find_source)
+        self.files.find_excluded.return_value = []
+        return self.files
+
+    def _open_sandbox(self) -> AsyncMock:
+        sandbox = AsyncMock(id="stage")
+        sandbox.__aenter__.return_value = sandbox
+        self.sandboxes.append(sandbox)
+        return sandbox
+
+    async def _call(self, _: object, request: object, *_timeout_s: float) -> Mock:
+        if isinstance(request, CommitSandboxRequest):
+            self.stored.append(request.image)
+        return Mock(config_json="{}")
+
+    async def run(self, steps: str, on_output: Callable[[str], None] = print) -> None:
+        (self.root / "Dockerfile").write_text(f"FROM base\n{steps}")
+        connection = Mock(in_one_region=lambda: Mock(call=self._call))
+        await build.build_image(connection, self.root, "built:1", {"on_output": on_output}, {})
+
+
+@pytest.fixture
+def builds(root: Path, monkeypatch: pytest.MonkeyPatch) -> Builds:
+    return Builds(root, monkeypatch)
+
+
+async def test_a_file_that_changes_during_a_build_is_not_cached_as_the_old_one(
+    builds: Builds, root: Path
+) -> None:
+    def edit(output: str) -> None:
+        if "COPY" in output:
+            (root / "a.py").write_text("edited")
+
+    await builds.run("COPY a.py /\nUSER 1", edit)
+    assert builds.stored == ["built:1"]
+
+
+async def test_a_cached_image_replaces_the_sandbox_of_a_stage(builds: Builds) -> None:
+    await builds.run("COPY a.py /")
+    await builds.run("COPY a.py /")
+    assert builds.files.copy_to.call_count == 1
+    assert [each.delete.call_count for each in builds.sandboxes] == [0, 1, 0]
+
+
+async def test_a_step_runs_again_if_the_cluster_refuses_its_cached_image(
+    builds: Builds, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await builds.run("COPY a.py /")
+    monkeypatch.setattr(build, "create_sandbox", AsyncMock(side_effect=[(), PrismError("quota")]))
+    await builds.run("COPY a.py /")
+    assert builds.files.copy_to.call_count == 2
+
+
+async def test_a_build_cannot_copy_from_the_system_of_a_node(builds: Builds) -> None:
+    await builds.run("")
+    with pytest.raises(ClientError, match="host is the system of each node"):
+        await builds.files.find_source("host")
+
+
+async def test_an_excluded_archive_is_not_unpacked(builds: Builds, root: Path) -> None:
+    with tarfile.open(root / "keys.tar", "w") as archive:
+        archive.add(root / "a.py", "key")
+    await builds.run("ADD --exclude=keys.* *.tar /")
+    builds.files.upload.assert_not_called()
+    await builds.run("ADD *.tar /")
+    builds.files.upload.assert_called_once()
+
+
+def test_a_pipe_is_not_opened_as_an_archive(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    os.mkfifo(root / "pipe")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", Mock(side_effect=AssertionError("this would block")))
+        assert not is_tarball(root / "pipe")
+
+
+@pytest.mark.parametrize("value", ["", "=true", "=True", "=T", "=1"])
+async def test_a_required_secret_must_be_given(value: str) -> None:
+    (step,) = parse(f"RUN --mount=type=secret,id=key,env=KEY,required{value} true")
+    with pytest.raises(DockerfileError, match="the secret key is missing"):
+        await mount_all(step, AsyncMock(), {}, {}, {}, AsyncMock(), AsyncExitStack())
+
+
+async def test_a_secret_with_an_empty_variable_name_is_a_file() -> None:
+    (step,) = parse("RUN --mount=type=secret,id=key,env=$NONE true")
+    files = AsyncMock()
+    await mount_all(step, files, {}, {}, {"key": b""}, AsyncMock(), AsyncExitStack())
+    assert files.send_source.call_args.args[1] == "/run/secrets/key"
+
+
+async def test_a_cache_for_another_owner_is_another_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a new volume gets its owner, so the user could not write to the cache of root."""
+    monkeypatch.setattr(f"{CacheVolumes.__module__}.list_volumes", AsyncMock(return_value=[]))
+    monkeypatch.setattr(f"{CacheVolumes.__module__}.AsyncVolumes", lambda _: AsyncMock())
+    files = AsyncMock()
+    files.sandbox.id = "stage"
+    replace = AsyncMock()
+    caches = CacheVolumes(Mock(call=AsyncMock(return_value=Mock(node_id="one"))), replace, print)
+    for options in ({}, {"uid": "1000"}, {"uid": "1000"}):
+        await caches.mount(files, {"/cache": options}, AsyncExitStack())
+    of_root, first, second = (call.args[0]["volumes"] for call in replace.call_args_list)
+    assert of_root != first
+    assert first == second

@@ -22,6 +22,7 @@ DIGEST = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
 class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         answers = {"/file": (200, b"content"), "/moved": (302, b""), "/out": (302, b"")}
+        answers |= {"/?file": answers["/file"], "/%C3%BC%20%25": answers["/file"]}
         status, body = answers.get(self.path.removesuffix("?undated"), (404, b""))
         self.send_response(status)
         if status == 302:
@@ -70,6 +71,11 @@ def test_files_are_downloaded(url: str, tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(module, "SIZE_MAX_BYTES", 3)
     with pytest.raises(ClientError, match="more than"):
         download(f"{url}/file", target, network)
+
+
+@pytest.mark.parametrize("rest", ["?file", "/ü %25"])
+def test_an_address_needs_no_path_and_no_escapes(url: str, tmp_path: Path, rest: str) -> None:
+    download(url + rest, tmp_path / "file", parse_network([], ["localhost"]), DIGEST)
 
 
 def test_only_addresses_that_sandboxes_may_reach_are_used(tmp_path: Path) -> None:

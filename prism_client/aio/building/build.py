@@ -219,6 +219,12 @@ class _Build:
             finally:
                 if (duration_s := time.monotonic() - begin_s) > _SHOW_DURATION_AFTER_S:
                     self.say(f"{title} {outcome} {duration_s:.1f} s\n")
+            if self._keys_are_valid and number < len(keys) and step.name in ("ADD", "COPY", "RUN"):
+                # The user may have edited a source since the keys were computed.
+                key = ""
+                with suppress(PrismError, OSError):
+                    key = await self._next_key(keys[number - 1], step, builder)
+                self._keys_are_valid = key == keys[number]
             if (
                 self._keys_are_valid
                 and number < len(keys)
@@ -271,11 +277,14 @@ class _Build:
         self._keys[id(stage)] = uuid.uuid4().hex
         with suppress(PrismError, OSError, ValueError):
             for step in steps:
-                state = (builder.settings, builder.variables(), self._context, self._key_of)
-                keys.append(await run_in_thread(cache.next_key, keys[-1], step, *state))
+                keys.append(await self._next_key(keys[-1], step, builder))
                 builder.skip(step, known, self._options.get("args") or {})
             self._keys[id(stage)] = keys[-1]
         return keys
+
+    async def _next_key(self, key: str, step: Instruction, builder: StageBuilder) -> str:
+        state = (builder.settings, builder.variables(), self._context, self._key_of)
+        return await run_in_thread(cache.next_key, key, step, *state)
 
     def _find_stage(self, name: str) -> Stage | None:
         """Return the stage that `--from` names; None if the name is that of an image."""
@@ -299,12 +308,16 @@ class _Build:
             return 0
         for number in range(len(keys) - 1, 0, -1):
             if cache.reference(keys[number]) in self._stored_digests:
-                # The node that has the image may be full, or may be removing the image right now.
-                with suppress(ClientError):
+                old_sandbox = builder.sandbox
+                try:
                     builder.files.sandbox = await self._create(cache.reference(keys[number]))
-                    builder.files.lacks_workspace = False
-                    builder.is_isolated = False
-                    return number
+                except PrismError:
+                    # The quota or the node may be full, or the node may be removing the image.
+                    continue
+                builder.files.lacks_workspace = False
+                builder.is_isolated = False
+                await old_sandbox.delete()
+                return number
         return 0
 
     async def commit(self, builder: StageBuilder, image: str) -> image_pb2.Image:
@@ -388,6 +401,11 @@ class _Build:
         return builder
 
     async def _create(self, image: str, overrides: SandboxOptions | None = None) -> AsyncSandbox:
+        if image == HOST_IMAGE:
+            raise ClientError(
+                "host is the system of each node, and not an image to build on: use another one, "
+                "or scratch"
+            )
         if image == _SCRATCH:
             image = _EMPTY_IMAGE
             await self._import_empty_image()
@@ -399,11 +417,6 @@ class _Build:
 
         If the tag moved in between, the cache would store the old files under the new image's key.
         """
-        if image == HOST_IMAGE:
-            raise ClientError(
-                "host is the system of each node, and not an image to build on: use another one, "
-                "or scratch"
-            )
         for _ in range(_FROM_ATTEMPTS):
             sandbox = await self._create(image)
             # The image is not found if a newer pull has taken over its tag.

@@ -79,7 +79,7 @@ class CacheVolumes:
             sandbox = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
             # One cache can only be at one path. A second one with the same id gets no volume.
             paths = {
-                _name(sandbox.node_id, options.get("id") or path): path
+                _name(sandbox.node_id, cache_id(options, path)): path
                 for path, options in list(wanted.items())[:_VOLUMES_MAX]
             }
             new, unused = await self._create(sandbox.node_id, set(paths))
@@ -137,6 +137,12 @@ class CacheVolumes:
         for name in missing:
             await volumes.create(name, size=_SIZE_BYTES)
         return missing, {each.name for each in unused if each.name in names}
+
+
+def cache_id(options: Mapping[str, str], path: str) -> str:
+    """Return what identifies a cache. Its owner is a part of it, as only a new cache gets one."""
+    owner = (f"{key}={options[key]}" for key in ("uid", "gid", "mode") if key in options)
+    return "\n".join((options.get("id") or path, *owner))
 
 
 def _name(node_id: str, cache: str) -> str:

@@ -11,6 +11,7 @@ import os
 import shutil
 import socket
 import ssl
+import string
 import subprocess
 import time
 from collections.abc import Iterable
@@ -19,7 +20,7 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from threading import Event
 from typing import Final
-from urllib.parse import SplitResult, urljoin, urlsplit
+from urllib.parse import SplitResult, quote, urljoin, urlsplit
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -220,7 +221,8 @@ def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
         if parts.scheme == "https":
             context = ssl.create_default_context()
             connection.sock = context.wrap_socket(plain, server_hostname=parts.hostname)
-        path = parts._replace(scheme="", netloc="", fragment="").geturl() or "/"
+        query = f"?{parts.query}" if parts.query else ""
+        path = quote((parts.path or "/") + query, safe=string.punctuation)
         host = parts.netloc.rpartition("@")[2]
         connection.request("GET", path, headers={"Host": host, "User-Agent": "prism"})
         response = connection.getresponse()
@@ -230,7 +232,8 @@ def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
         connection.close()
         if response.status not in (301, 302, 303, 307, 308) or not location:
             raise ClientError(f"{url}: the server answered {response.status} {response.reason}")
-        url = urljoin(url, location)
+        # `http.client` decodes headers as Latin-1.
+        url = urljoin(url, quote(location, safe=string.punctuation, encoding="latin-1"))
     raise ClientError(f"{url}: too many redirects")
 
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 from hashlib import sha256
 from typing import Any, Final
 
-from prism_client.aio.building.cache_volumes import CacheVolumes
+from prism_client.aio.building.cache_volumes import CacheVolumes, cache_id
 from prism_client.aio.building.context import Source
 from prism_client.aio.building.files import StageFiles, resolve
 from prism_client.aio.building.packing import HIDDEN, Owner, pack_directories
@@ -21,7 +21,7 @@ from prism_formats.dockerfile.words import expand
 
 _SECRETS: Final = "/run/secrets"
 _HIDDEN_OWNER: Final = Owner(mode="711")
-_TRUE: Final = ("", "true", "1")
+_TRUE: Final = ("", "true", "t", "1")
 
 
 async def mount_all(
@@ -50,7 +50,7 @@ async def mount_all(
         target = options.get("target", "")
         if options["type"] == "secret":
             options.setdefault("id", options.get("source") or posixpath.basename(target))
-            if not target and "env" not in options:
+            if not target and not options.get("env"):
                 target = f"{_SECRETS}/{posixpath.basename(options['id'])}"
         if target:
             resolved = await resolve(files.sandbox, settings.resolve(config, target))
@@ -113,7 +113,7 @@ class _Mounts:
         kind = options["type"]
         if kind == "secret":
             await self._mount_secret(options, target)
-        elif kind == "ssh" and options.get("required", "false") not in _TRUE:
+        elif kind == "ssh" and not _is_required(options):
             # Like Docker without an SSH agent, skip the optional mount.
             return
         elif kind not in ("bind", "cache", "tmpfs"):
@@ -139,7 +139,7 @@ class _Mounts:
     async def _mount_secret(self, options: Mapping[str, str], target: str) -> None:
         name = options["id"]
         if name not in self._secrets:
-            if options.get("required", "false") in _TRUE:
+            if _is_required(options):
                 raise self._step.error(
                     f"the secret {name} is missing: use --secret id={name},src=FILE"
                 )
@@ -156,7 +156,7 @@ class _Mounts:
     async def _mount_cache(self, options: Mapping[str, str], target: str) -> None:
         """Put the files of a cache at a path. Between commands, they are stored elsewhere."""
         await self._move_aside(target)
-        key = sha256((options.get("id") or target).encode()).hexdigest()
+        key = sha256(cache_id(options, target).encode()).hexdigest()
         storage_path = f"{HIDDEN}/cache-{key[:32]}"
         sandbox = self._files.sandbox
         if await sandbox.files.exists(storage_path):
@@ -199,6 +199,10 @@ class _Mounts:
                 raise ClientError(
                     f"--mount: {target} cannot be replaced: {result.stderr}"
                 ) from None
+
+
+def _is_required(options: Mapping[str, str]) -> bool:
+    return options.get("required", "false").lower() in _TRUE
 
 
 def _owner(options: Mapping[str, str], mode: str) -> Owner:

@@ -355,6 +355,8 @@ class StageBuilder:
         """Copy a file, or unpack it if it is an archive. `--unpack` overrides `unpacks`."""
         if "unpack" in dict(step.flags):
             unpacks = step.has_flag("unpack")
+        if exclude and exclude.match(found.name):
+            unpacks = False
         path = found.content
         if unpacks and isinstance(path, Path) and await run_in_thread(is_tarball, path):
             directory = await self.files.make_directories(target, Owner(*owner[:2]))

@@ -28,6 +28,8 @@ def is_tarball(path: Path) -> bool:
     Raises:
         ClientError: The file is an archive that would need too much memory.
     """
+    if not path.is_file():  # opening a named pipe would block
+        return False
     try:
         with path.open("rb") as file, open_archive(file, _CONTENT_BYTES_MAX) as archive:
             return archive.next() is not None
