@@ -264,14 +264,15 @@ class _Start:
         argv = _command_of(service, settings)
         self._exec_ids[service.name] = await self._start_command(service, sandbox, argv)
         self._started[service.name].set()
+        conditions = {each.depends_on.get(service.name) for each in self._project.services}
+        if "service_completed_successfully" in conditions and "service_healthy" not in conditions:
+            # A job, such as a migration, may have the image of a server and never pass its check.
+            return
         if check := merge_check(settings, service.healthcheck):
             exec_id = self._exec_ids[service.name]
             await wait_until_healthy(sandbox, service, check, exec_id)
             self._healthy[service.name].set()
-        elif any(
-            each.depends_on.get(service.name) == "service_healthy"
-            for each in self._project.services
-        ):
+        elif "service_healthy" in conditions:
             raise ComposeError(
                 f"services.{service.name}.healthcheck: is missing, and another service waits for it"
             )
