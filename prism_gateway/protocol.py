@@ -5,7 +5,7 @@ import resource
 from typing import Any, Final
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from wsproto import WSConnection
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
@@ -29,7 +29,9 @@ _WAITING_MAX: Final = 16
 _EVICTED_FRACTION: Final = 1 / 32
 #: The fraction of the descriptors for the newest idle connections, whose requests may yet arrive.
 _SPARED_FRACTION: Final = 1 / 8
-#: The status with which a WebSocket is closed.
+#: Limit for the data that arrives before a WebSocket is accepted: its handshake, and some more.
+_HANDSHAKE_BYTES_MAX: Final = 2 * HEAD_BYTES_MAX
+#: The WebSocket close code for a server that is overloaded.
 _TRY_AGAIN_LATER: Final = 1013
 
 
@@ -78,6 +80,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._is_in_head = False
         #: Time of the loop at which the last response has ended.
         self._used_s = self.loop.time()
+        #: The request that is being served. With pipelining, `cycle` is a later one.
+        self._served: RequestResponseCycle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Expect the first request."""
@@ -142,6 +146,20 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             elif self._bytes_since_content > HEAD_BYTES_MAX:
                 self.send_400_response("Invalid HTTP request received.")
         return b""
+
+    def _should_upgrade(self) -> bool:
+        """Return whether the connection becomes a WebSocket. If not, it is a plain request.
+
+        An earlier response must be complete and not blocked. Otherwise either that response or the
+        WebSocket would write without flow control.
+        """
+        is_full = self.limit_concurrency and len(self.connections) >= self.limit_concurrency
+        is_free = self.is_idle and not self.flow.write_paused
+        return super()._should_upgrade() and is_free and not is_full
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+        self._served = cycle
+        super()._start_asgi_task(cycle, app)
 
     def _keep_head(self, size: int) -> None:
         """Wait for the rest of the headers."""
@@ -222,7 +240,10 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the timeout."""
+        """Cancel the timeout, and tell the request that is being served."""
+        if self._served is not None and not self._served.response_complete:
+            self._served.disconnected = True
+            self._served.message_event.set()
         self._stop_timer()
         self._stored.set(0)
         super().connection_lost(exc)
@@ -255,6 +276,16 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
         self._stored = RequestBufferCounter(self._refuse)
         #: Whether the application has sent a message. Until then, the token may be wrong.
         self._is_answered = False
+        self._handshake_bytes = 0
+
+    def data_received(self, data: bytes) -> None:
+        """Read messages. Until the WebSocket is accepted, wsproto only buffers the data."""
+        if isinstance(self.conn, WSConnection) and self.conn.connection is None:
+            self._handshake_bytes += len(data)
+            if self._handshake_bytes > _HANDSHAKE_BYTES_MAX:
+                self.transport.abort()
+                return
+        super().data_received(data)
 
     def handle_message(self, event: TextMessage | BytesMessage) -> None:
         """Buffer a part of a message, unless clients already use too much memory."""

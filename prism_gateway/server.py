@@ -149,7 +149,8 @@ async def serve(settings: GatewaySettings) -> int:
             server_header=False,
             # The addresses in these headers are not used.
             proxy_headers=False,
-            limit_concurrency=settings.connections_max,
+            # Uvicorn refuses requests when this number is reached, not when it is exceeded.
+            limit_concurrency=settings.connections_max + 1,
             timeout_keep_alive=_KEEP_ALIVE_S,
             timeout_graceful_shutdown=_STOP_TIMEOUT_S,
         ),

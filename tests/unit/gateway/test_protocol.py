@@ -15,6 +15,7 @@ from wsproto.events import Ping, Request, TextMessage
 
 from prism_contract.limits import MIB
 from prism_gateway import protocol, websocket_turns
+from prism_gateway.responses import wait_for_disconnect
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 START = {"type": "http.response.start", "status": 200, "headers": []}
@@ -272,3 +273,78 @@ async def test_data_between_requests_does_not_keep_a_connection_open(server: Ser
     server.application = answer
     async with asyncio.timeout(protocol.HEAD_TIMEOUT_S / 2):
         assert (await server.exchange(REQUEST)).startswith(b"HTTP/1.1 200")
+
+
+class Peer:
+    """A connection without a socket, whose requests wait until their client has gone."""
+
+    def __init__(self, **options: Any) -> None:
+        self.kinds: list[str] = []
+        self.state = uvicorn.server.ServerState()
+        self.transport = Mock(get_extra_info=lambda _: None, is_closing=lambda: False)
+        config = uvicorn.Config(
+            self.wait,
+            ws=protocol.SmallSocketProtocol,
+            interface="asgi3",
+            log_config=None,
+            **options,
+        )
+        self.http = protocol.LimitedProtocol(config, self.state, {})
+        self.http.connection_made(self.transport)
+
+    async def wait(self, scope: Any, receive: Any, send: Any) -> None:
+        self.kinds.append(scope["type"])
+        await wait_for_disconnect(receive)
+
+    async def close(self) -> None:
+        """Disconnect, and wait for the end of all requests."""
+        for connection in list(self.state.connections):
+            connection.connection_lost(None)
+        async with asyncio.timeout(5):
+            await asyncio.gather(*self.state.tasks)
+
+
+def upgrade() -> bytes:
+    return WSConnection(ConnectionType.CLIENT).send(Request("x", "/"))
+
+
+async def test_a_request_learns_of_a_disconnect_although_another_one_waits() -> None:
+    peer = Peer()
+    peer.http.data_received(REQUEST * 2)
+    await peer.close()
+    assert peer.kinds == ["http"]
+
+
+async def test_a_websocket_cannot_take_the_connection_of_a_response_in_progress() -> None:
+    peer = Peer()
+    peer.http.data_received(REQUEST + upgrade())
+    await peer.close()
+    assert peer.kinds == ["http"]
+
+
+async def test_a_websocket_cannot_begin_while_its_client_reads_nothing() -> None:
+    peer = Peer()
+    peer.http.pause_writing()
+    peer.http.data_received(upgrade())
+    await peer.close()
+    assert peer.kinds == ["http"]
+
+
+async def test_the_limit_of_connections_applies_to_websockets() -> None:
+    peer = Peer(limit_concurrency=2)
+    peer.state.connections.update([Mock(), Mock()])
+    peer.http.data_received(upgrade())
+    await asyncio.sleep(0)
+    await peer.close()
+    assert peer.transport.write.call_args_list[0].args[0].startswith(b"HTTP/1.1 503")
+
+
+async def test_data_before_a_websocket_is_accepted_has_a_limit() -> None:
+    peer = Peer()
+    peer.http.data_received(upgrade())
+    [socket] = peer.state.connections
+    socket.data_received(bytes(100))
+    peer.transport.abort.assert_not_called()
+    socket.data_received(bytes(MIB))
+    peer.transport.abort.assert_called()
+    await peer.close()
