@@ -27,6 +27,7 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import project_limit
 from prism_contract.names import shorten
+from prism_contract.tokens import split_token
 from prism_daemon_base import loop_turns
 from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.tokens import is_token
@@ -122,7 +123,7 @@ class Cluster:
             raise UnauthenticatedError(
                 "the API key is not a token of this cluster; get one with `prismctl token create`"
             )
-        _charge_to(token or f"project {project}")
+        _charge_to(split_token(token)[0] or f"project {project}")
         config = replace(self._config, token=token, project=project, region=region)
         return _cached_connection(self._clients, f"{token} {project} {region}", config)
 
@@ -138,7 +139,8 @@ class Cluster:
         """
         config = connection.config
         is_own = config.token == self._config.token
-        payer = f"project {config.project}" if is_own else config.token
+        # A client can choose the fingerprint of its token freely.
+        payer = f"project {config.project}" if is_own else split_token(config.token)[0]
         _charge_to(payer)
         count = self._requests[payer]
         if count and count >= project_limit(self._requests_max, self._request_count - count):

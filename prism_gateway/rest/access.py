@@ -148,9 +148,7 @@ def find_cookie(headers: Headers, name: str = COOKIE) -> str:
 
 def _find_name(key: str, headers: Headers, query: bytes) -> str:
     found = {headers.get(key)} - {""}
-    if key.encode() in query:
-        pairs = _split(query)
-        found |= {value.decode("latin-1") for name, value in pairs if name == key.encode()}
+    found |= {value.decode("latin-1") for name, value in _split(query) if name == key.encode()}
     if len(found) > 1:
         raise InvalidArgumentError(f"{key}: the request has several values")
     validate = validate_patterns if key == _REGION else validate_name

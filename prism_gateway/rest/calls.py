@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -121,7 +122,7 @@ class Call:
             try:
                 async for response in self.responses():
                     data = (await write_json(response)).decode()
-                    await events.send(data, event_id=_event_id(response))
+                    await events.send(data, event_id=_event_id(self.route, response))
             except PrismError as error:
                 if not events.has_begun:
                     raise
@@ -182,10 +183,10 @@ class _EventSender:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
 
 
-def _event_id(response: Any) -> str:
+def _event_id(route: Route, response: Any) -> str:
     """Return the number with which a client can continue after a response; empty if it has none."""
     fields = response.DESCRIPTOR.fields_by_name
-    if "revision" in fields:
+    if "revision" in route.rpc.input_type.fields_by_name:
         return str(response.revision or "")
     if "output" in fields:
         return str(response.output.sequence or "")
@@ -200,9 +201,10 @@ def continue_after(request: Any, event_id: str) -> None:
     """
     start = getattr(request, "start", request)
     for field in ("revision", "after_sequence"):
-        if field in start.DESCRIPTOR.fields_by_name and is_integer(event_id):
-            setattr(start, field, parse_integer(event_id[:18]))
-            return
+        if field in start.DESCRIPTOR.fields_by_name:
+            with suppress(ValueError):  # not a number, or too large
+                setattr(start, field, parse_integer(event_id))
+                return
     raise InvalidArgumentError("Last-Event-ID: this stream cannot be resumed at this event")
 
 

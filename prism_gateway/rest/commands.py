@@ -22,7 +22,7 @@ async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncI
     if inputs and first.start.detach:
         raise InvalidArgumentError("detach: the call ends at the start, so it cannot send input")
     received = first.start.received
-    reconnection = Reconnection(connection)
+    reconnection = Reconnection(connection, on_sandbox=True)
     run = 0
     while True:
         stream = None

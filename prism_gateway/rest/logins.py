@@ -71,7 +71,8 @@ class Logins:
     async def __call__(self, scope: Scope, send: Send) -> None:
         """Serve a request. Errors are pages, because a person sees them."""
         headers = Headers(scope["headers"])
-        query = {name: value.decode("latin-1") for name, value in read_query(scope["query_string"])}
+        pairs = read_query(scope["query_string"])
+        query = {name: value.decode(errors="replace") for name, value in pairs}
         try:
             check_method(scope, "GET")
             if scope["path"] == _CALLBACK:

@@ -12,6 +12,7 @@ from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError, TooManyCallsError
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_contract.numerals import parse_integer
+from prism_contract.tokens import split_token
 from prism_gateway.cluster import Cluster, admit_large
 from prism_gateway.hosts import Headers
 from prism_gateway.responses import (
@@ -100,7 +101,7 @@ class RestApi:
         route, variables = self._router.find(method, scope["raw_path"].decode("latin-1"))
         connection = self._cluster.own if route.is_public else await self._access.connect(scope)
         is_stream = route.rpc.client_streaming or route.rpc.server_streaming
-        client = connection.config.token or scope["client"][0]
+        client = split_token(connection.config.token)[0] or scope["client"][0]
         with (
             nullcontext() if route.is_public else self._cluster.charge(connection),
             self._streams.use(client) if is_stream else nullcontext(),
@@ -112,8 +113,9 @@ class RestApi:
                 _set_fields(request, scope, variables)
                 await serve_watch(Call(connection, route, [request]), receive, send)
             else:
-                is_binary = (_BINARY, b"true") in read_query(scope["query_string"])
-                call = SocketCall(Call(connection, route), variables, is_binary)
+                query = read_query(scope["query_string"])
+                fields = [*(it for it in query if it[0] != _BINARY), *variables.items()]
+                call = SocketCall(Call(connection, route), fields, (_BINARY, b"true") in query)
                 await call.serve(receive, send)
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -97,19 +97,19 @@ class SocketCall:
 
     Args:
         call: The call, without requests.
-        variables: Fields of the first request that are in the path.
+        fields: Fields of the first request that are in the query or in the path.
         is_binary: Whether output is sent in binary messages.
     """
 
-    def __init__(self, call: Call, variables: Mapping[str, bytes], is_binary: bool) -> None:
+    def __init__(self, call: Call, fields: Sequence[tuple[str, bytes]], is_binary: bool) -> None:
         self._call = call
-        self._variables = variables
+        self._fields = fields
         self._is_binary = is_binary
         #: Whether `admit_large` has checked the token and charged the project.
         self._is_admitted = False
-        fields = call.route.rpc.input_type.fields
+        declared = call.route.rpc.input_type.fields
         #: The field of a request that holds input.
-        self._input = next(field.name for field in fields if field.type == field.TYPE_BYTES)
+        self._input = next(field.name for field in declared if field.type == field.TYPE_BYTES)
 
     async def serve(self, receive: Receive, send: Send) -> None:
         """Accept the WebSocket, and make the call."""
@@ -126,7 +126,7 @@ class SocketCall:
         if event.get("text") is None:
             raise InvalidArgumentError("the first message must be the JSON of `start`")
         first = await self._read(event["text"])
-        for name, value in self._variables.items():
+        for name, value in self._fields:
             set_field(first, name, value)
         add_request_id(first)
         stream = await self._call.open(first)

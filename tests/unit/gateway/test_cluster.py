@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from prism_client.config import ClientConfig
-from prism_contract.errors import UnauthenticatedError
+from prism_contract.errors import TooManyCallsError, UnauthenticatedError
+from prism_contract.tokens import with_fingerprint
 from prism_daemon_base import loop_turns
 from prism_daemon_base.tokens import create_token
 from prism_gateway.cluster import Cluster, SharedCalls, admit_large, reset_payer
@@ -69,4 +70,17 @@ async def test_the_project_pays_for_a_large_request_until_the_next_one_begins() 
         assert loop_turns.payer.get() not in {None, project}
 
     await loop_turns.metered(serve())
+    await cluster.close()
+
+
+async def test_another_fingerprint_gives_a_token_no_further_requests() -> None:
+    cluster = Cluster(ClientConfig(), requests_max=2)
+    token = create_token()
+    other = cluster.connect(with_fingerprint(token, "0" * 32))
+    with (
+        cluster.charge(cluster.connect(token)),
+        pytest.raises(TooManyCallsError),
+        cluster.charge(other),
+    ):
+        pass
     await cluster.close()

@@ -122,7 +122,7 @@ async def test_no_large_message_of_a_websocket_is_parsed_for_a_wrong_token() -> 
     call.open.return_value = Mock(read=responses.get)
     texts = ["", "{}", "[" * 20_000]
     receive = AsyncMock(side_effect=[{"type": "websocket.receive", "text": it} for it in texts])
-    await SocketCall(call, {}, is_binary=False).serve(receive, send := AsyncMock())
+    await SocketCall(call, [], is_binary=False).serve(receive, send := AsyncMock())
     send.assert_called_with({"type": "websocket.close", "code": 4401})
 
 

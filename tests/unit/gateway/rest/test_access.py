@@ -1,6 +1,6 @@
 """Who may make a request from a browser."""
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -56,3 +56,11 @@ def test_pages_of_sandboxes_cannot_replace_the_cookie() -> None:
     assert find_cookie(headers(cookie=f"{theirs}; __Host-prism-session=own; {theirs}")) == "own"
     assert find_cookie(headers(cookie=f"{theirs}; prism-session=own")) == ""
     assert find_cookie(headers(cookie=theirs, x_forwarded_proto="https")) == ""
+
+
+async def test_the_name_of_the_project_parameter_can_be_percent_encoded() -> None:
+    cluster = Mock(needs_tokens=False, update_policy=AsyncMock())
+    await Access(cluster, "localhost").connect(
+        {"headers": [], "query_string": b"prism%2Dproject=shop"}
+    )
+    cluster.connect.assert_called_once_with("", "shop", "")

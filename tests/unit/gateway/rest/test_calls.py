@@ -3,15 +3,19 @@
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from google.protobuf.message_factory import GetMessageClass
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.streams.requests import RequestStream
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError, SandboxSavedError
+from prism_gateway.rest.calls import Call
 from prism_gateway.rest.commands import run_command
 from prism_gateway.rest.raw_bodies import download
+from prism_gateway.rest.routes import read_routes
+from prism_gateway.rest.service import RestApi
 
 
 class Cat:
@@ -59,3 +63,48 @@ async def test_a_problem_at_the_start_of_an_archive_gets_an_http_status() -> Non
     with pytest.raises(PrismError, match="Permission denied"):
         await download(Mock(responses=responses), receive, send)
     assert not send.called
+
+
+@pytest.mark.parametrize(("name", "has_id"), [("WatchSandboxes", True), ("WatchCluster", False)])
+async def test_events_have_an_id_only_if_their_stream_can_be_resumed(
+    name: str, has_id: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    route = next(it for it in read_routes() if it.rpc.name == name)
+
+    async def responses(_: Call) -> AsyncIterator[Any]:
+        yield GetMessageClass(route.rpc.output_type)(revision=7)
+
+    monkeypatch.setattr(Call, "responses", responses)
+    receive: Any = asyncio.Event().wait
+    await Call(Mock(), route).answer_with_events(receive, send := AsyncMock())
+    assert send.call_args_list[1].args[0]["body"].startswith(b"id: 7\n") == has_id
+
+
+async def test_the_query_of_a_websocket_sets_fields_of_its_first_message(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Call, "open", opened := AsyncMock(side_effect=PrismError("enough")))
+    path = "/v1/sandboxes/web/execs/1:attach"
+    scope = {
+        "type": "websocket",
+        "path": path,
+        "raw_path": path.encode(),
+        "headers": [(b"authorization", b"Bearer a")],
+        "query_string": b"binary=true&start.afterSequence=5",
+    }
+    cluster = MagicMock(update_policy=AsyncMock())
+    cluster.connect().config.token = "a"
+    receive = AsyncMock(return_value={"type": "websocket.receive", "text": "{}"})
+    await RestApi(cluster, "localhost")(scope, receive, AsyncMock())
+    assert opened.call_args.args[0].start.after_sequence == 5
+
+
+async def test_a_command_waits_for_its_sandbox_as_long_as_other_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 1e-6)
+    monkeypatch.setattr(
+        RequestStream, "open", AsyncMock(side_effect=[SandboxSavedError("it moves"), Cat()])
+    )
+    responses = run_command(Mock(timeout_s=0, sandbox_timeout_s=60), [pb.ExecRequest()])
+    assert [it async for it in responses][-1].HasField("exit")
