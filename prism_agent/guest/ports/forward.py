@@ -36,6 +36,8 @@ class PortForward(ABC):
         self._connecting: asyncio.Timeout | None = None
         #: Set when the client has sent EOF or the connection has failed.
         self._sending_ended = asyncio.Event()
+        #: Closes `at_end` when the program has received the data that was buffered at `close`.
+        self._closing: asyncio.Task[None] | None = None
         self._sent_eof = False
         self._received_eof = False
 
@@ -181,7 +183,7 @@ class PortForward(ABC):
             raise self._failure
 
     def fail(self, failure: Exception) -> None:
-        """Interrupt the connection. All pending and later calls raise this error."""
+        """Interrupt the connection. Calls raise this error, except a `send` that already waits."""
         if self._failure is not None:
             return
         self._failure = failure
@@ -203,9 +205,17 @@ class PortForward(ABC):
         self._writer = None
         if writer is not None and self._sent_eof and self._received_eof:
             writer.close()
+            if writer.transport.get_write_buffer_size():
+                # The socket stays open until the program reads, so it still counts for the limits.
+                self._closing = asyncio.get_running_loop().create_task(self._wait_closed(writer))
         elif writer is not None:
             reset(writer)
-        self.at_end.close()
+        if self._closing is None:
+            self.at_end.close()
+
+    async def _wait_closed(self, writer: asyncio.StreamWriter) -> None:
+        with self.at_end, contextlib.suppress(OSError):
+            await writer.wait_closed()
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
