@@ -152,5 +152,5 @@ def measure_total(data_dir: Path) -> node_pb2.ResourceAmounts:
 
 
 def cores() -> int:
-    """Return the number of CPU cores that this process can use."""
+    """Return the number of CPU cores on which this process may run, whatever its CPU quota."""
     return len(os.sched_getaffinity(0))

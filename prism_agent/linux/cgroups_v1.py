@@ -149,9 +149,17 @@ class CgroupsV1(CgroupsBase):
 
     def limit_cpu(self, name: str, cpu_millicores: int) -> None:
         """Set the CPU limit of a cgroup."""
-        if "cpu" in self._controllers:
-            quota = str(quota_us(cpu_millicores))
-            write_text(self._file(name, "cpu.cfs_quota_us"), quota)
+        if "cpu" not in self._controllers:
+            return
+        file = self._file(name, "cpu.cfs_quota_us")
+        try:
+            write_text(file, str(quota_us(cpu_millicores)))
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            # Version 1 refuses a quota above that of a parent, such as the agent's container.
+            # Without a quota of its own, the cgroup has the lower one of that parent.
+            write_text(file, "-1")
 
     def cpu_quota_us(self, name: str) -> int:
         """Return the CPU time that a cgroup gets in each period; 0 if it has no limit."""

@@ -35,8 +35,7 @@ def open_below(directory: int, path: str | bytes, flags: int) -> int:
 def open_deep(directory: int, path: bytes, flags: int) -> int:
     """Open a file as `open_below` does, even if the path is too long for one system call."""
     with contextlib.ExitStack() as opened:
-        while len(path) > _PATH_BYTES_MAX:
-            end = path.rindex(b"/", 0, _PATH_BYTES_MAX)
+        while len(path) > _PATH_BYTES_MAX and (end := path.rfind(b"/", 0, _PATH_BYTES_MAX)) > 0:
             directory = open_below(directory, path[:end], os.O_PATH)
             path = path[end + 1 :]
             opened.callback(system.close, directory)
@@ -61,10 +60,13 @@ def open_inside(root: int, path: str, flags: int, one_mount: bool = False) -> in
 
 
 def _open(root: int, path: str | bytes, flags: int, resolve: int) -> int:
+    encoded = os.fsencode(path)
+    if b"\0" in encoded:  # the kernel would open the path before this byte
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
     attempts = 0
     while True:
         try:
-            return current.kernel.openat2(root, os.fsencode(path), flags | os.O_CLOEXEC, resolve)
+            return current.kernel.openat2(root, encoded, flags | os.O_CLOEXEC, resolve)
         except OSError as error:
             attempts += 1
             if error.errno != errno.EAGAIN or attempts == _ATTEMPTS:

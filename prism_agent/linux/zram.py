@@ -48,7 +48,8 @@ def add_swap(usable_bytes: int) -> None:
             _run("mkswap", "--label", _own_label(), f"/dev/{device.name}")
             _run("swapon", f"/dev/{device.name}")
         except (OSError, subprocess.SubprocessError) as error:
-            _reset(device.name)
+            with contextlib.suppress(OSError):  # the device is busy while udev examines it
+                _reset(device.name)
             logger.warning(
                 "the memory of idle sandboxes is not compressed", extra={"error": str(error)}
             )
@@ -93,7 +94,10 @@ def memory_bytes() -> int:
 
 def _swap_areas() -> list[tuple[str, int, int]]:
     """Return the device, the size and the used part of each swap space, in bytes."""
-    lines = _SWAPS.read_text(encoding="utf-8").splitlines()[1:]
+    try:
+        lines = _SWAPS.read_text(encoding="ascii", errors="replace").splitlines()[1:]
+    except FileNotFoundError:  # the kernel was built without swap
+        return []
     return [
         # The path is different if a process in a container has added the swap space.
         (path.rpartition("/")[2] if kind == "partition" else path, int(size) << 10, int(used) << 10)

@@ -176,7 +176,7 @@ def _files(directories: Iterable[Path]) -> Iterator[_File]:
             continue  # most machines have none of these directories
         for path in paths:
             if path.suffix in (".json", ".yaml"):
-                with contextlib.suppress(FileNotFoundError):  # removed meanwhile
+                with contextlib.suppress(OSError):  # removed meanwhile, or not accessible
                     status = path.stat()
                     file = _read(path, status.st_mtime_ns, status.st_size)
                     if file is not None:
@@ -190,8 +190,11 @@ def _read(path: Path, changed_ns: int, size: int) -> _File | None:
     import yaml  # only nodes with devices need it
 
     try:
-        return msgspec.convert(yaml.safe_load(path.read_text(encoding="utf-8")), _File)
-    except (OSError, ValueError, yaml.YAMLError, msgspec.ValidationError) as error:
+        text = path.read_text(encoding="utf-8")
+        # The YAML parser refuses JSON that is indented with tabs.
+        content = msgspec.json.decode(text) if path.suffix == ".json" else yaml.safe_load(text)
+        return msgspec.convert(content, _File)
+    except (OSError, ValueError, yaml.YAMLError, msgspec.MsgspecError) as error:
         logger.warning("ignoring a CDI file", extra={"path": str(path), "error": str(error)})
         return None
 

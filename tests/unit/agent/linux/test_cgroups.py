@@ -1,12 +1,13 @@
 """Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
+import errno
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_discovery, cgroups
+from prism_agent.linux import cgroup_discovery, cgroups, cgroups_v1
 from prism_agent.linux.cgroup_mounts import (
     CgroupMounts,
     limit_to_container,
@@ -144,3 +145,20 @@ def test_v2_reads_usage(tmp_path: Path) -> None:
     assert groups.usage("none") == cgroups.CgroupUsage()
     assert groups.names() == {"sb"}
     assert list(groups.procs_files("sb")) == [f"{group}/cgroup.procs"]
+
+
+def test_v1_sandbox_with_more_cpu_than_the_container_gets_the_limit_of_the_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quotas: list[int] = []
+
+    def write_below_two_cores(_path: str, text: str) -> None:
+        if int(text) > 200_000:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        quotas.append(int(text))
+
+    monkeypatch.setattr(cgroups_v1, "write_text", write_below_two_cores)
+    groups = CgroupsV1({"cpu": tmp_path}, "node")
+    groups.limit_cpu("sb", 2000)
+    groups.limit_cpu("sb", 4000)
+    assert quotas == [200_000, -1]

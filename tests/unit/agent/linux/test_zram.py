@@ -50,3 +50,22 @@ def test_only_swap_space_in_memory_is_used(machine: Path) -> None:
     with (machine / "swaps").open("a") as file:
         file.write("/swapfile file 100 0 -3\n")
     assert zram.free_bytes() == 0
+
+
+def test_kernel_without_swap_has_no_swap_space(machine: Path) -> None:
+    (machine / "swaps").unlink()
+    zram.remove_swap()
+    assert zram.free_bytes() == 0
+    assert zram.memory_bytes() == 0
+
+
+def test_busy_device_does_not_stop_the_agent(
+    machine: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*command: str) -> None:
+        raise FileNotFoundError(command[0])
+
+    monkeypatch.setattr(zram, "_run", fail)
+    (machine / "zram1/reset").mkdir()  # so it cannot be written
+    zram.add_swap(1000)
+    assert "not compressed" in caplog.text

@@ -146,3 +146,11 @@ def test_no_device_is_counted_twice_if_two_programs_describe_it(tmp_path: Path) 
     parts = {"0:0": {"deviceNodes": [both, first]}, "0:1": {"deviceNodes": [both, second]}}
     write(tmp_path / "3", "a.b/c", parts)
     assert list(find_devices([tmp_path / "3"])) == ["a.b/c=0:0", "a.b/c=0:1"]
+
+
+def test_json_with_tabs_is_read_next_to_files_that_cannot_be(tmp_path: Path) -> None:
+    described = {"kind": "example.com/card", "devices": [{"name": "0"}]}
+    (tmp_path / "card.json").write_text(json.dumps(described, indent="\t"))
+    (tmp_path / "half.json").write_text("{")
+    (tmp_path / "loop.json").symlink_to("loop.json")
+    assert list(find_devices([tmp_path])) == ["example.com/card=0"]
