@@ -87,7 +87,7 @@ def steps(
             return
         is_table = settings.format is Format.TABLE
         request = pb.ListStepsRequest(page_size=_PAGE_SIZE, search=search, brief=is_table)
-        listed_steps = [*_read_steps(client, history, request)]
+        listed_steps = [it for page in _read_pages(client, history, request) for it in page.steps]
     write_list(
         settings.format,
         [*views.with_lost(listed_steps)] if is_table and not search else listed_steps,
@@ -99,7 +99,7 @@ def steps(
         sys.stdout.flush()
         for line in views.legend(listed_steps):
             print_message(line)
-        # `_read_steps` has already printed the history's warning.
+        # `_read_pages` has already printed the history's warning.
         if history.protection_lag.reason not in ("", history.warning):
             print_message(f"protection {describe_lag(history.protection_lag)}")
 
@@ -109,26 +109,30 @@ def _get(client: Client, name: str) -> pb.History:
     return client.call(lambda stubs: stubs.histories.GetHistory, request)
 
 
-def _read_steps(
+def _read_pages(
     client: Client, history: pb.History, request: pb.ListStepsRequest
-) -> Iterator[pb.Step]:
+) -> Iterator[pb.ListStepsResponse]:
+    """Yield the pages of steps, and print each of their warnings once."""
     # Use the id, because another sandbox can take the name between two pages.
     request.sandbox = history.sandbox_id
+    printed = {""}
     for page in iterate(list_steps(client.connection, request)):
-        if page.warning and not page.next_page_token:
-            print_message(
-                f"the last steps of {history.sandbox_name} may be missing: {page.warning}"
-            )
-        yield from page.steps
+        if page.warning not in printed:
+            printed.add(page.warning)
+            print_message(f"steps of {history.sandbox_name} may be missing: {page.warning}")
+        yield page
 
 
 def _show_step(output: Format, client: Client, history: pb.History, number: int) -> None:
     request = pb.ListStepsRequest(first_step=number, page_size=1)
-    step = next(_read_steps(client, history, request), None)
+    page = next(_read_pages(client, history, request))
+    step = next(iter(page.steps), None)
     if step is None or step.number != number:
         why = "it is lost" if number <= history.last_step else f"the last is {history.last_step}"
         if step is not None and views.is_skipped(number, step):
             why = f"a recovery has skipped this number, and went on with step {step.number}"
+        elif page.warning:
+            raise CliError(f"step {number} of sandbox {history.sandbox_name} cannot be read")
         raise CliError(f"sandbox {history.sandbox_name} has no step {number}: {why}")
     if output is not Format.TABLE:
         write_change(output, step, step_name(history.sandbox_id, number))

@@ -14,6 +14,7 @@ import typer
 from prism.history.v1 import history_pb2 as pb
 
 from prism_cli.command import command
+from prism_cli.files import errors_of
 from prism_cli.history.search import Changed, Filter, Limit, OrderBy, Search
 from prism_cli.history.tables import EPISODES, STEPS, TABLES, JsonTable, ParquetTable, row_of
 from prism_cli.sandbox import options
@@ -237,8 +238,9 @@ def _write_lines(pages: Iterator[_Page]) -> None:
 def _write_directory(
     pages: Iterator[_Page], reader: _Reader, directory: Path, kind: type[JsonTable]
 ) -> None:
-    if directory.exists() and any(directory.iterdir()):
-        raise CliError(f"{directory} is not empty: remove it, or name another directory")
+    with errors_of(directory, "DIRECTORY"):
+        if directory.exists() and any(directory.iterdir()):
+            raise CliError(f"{directory} is not empty: remove it, or name another directory")
     with spinner("searching") as show, ExitStack() as stack:
         # Read first, so that a mistake in the filter leaves no files.
         first = [*islice(pages, 1)]

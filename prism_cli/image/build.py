@@ -138,12 +138,14 @@ def _read_secret(text: str) -> tuple[str, bytes]:
         raise typer.BadParameter(f"unknown key {unknown[0]!r}", param_hint="'--secret'")
     name = pairs.get("id", "")
     file = pairs.get("src") or pairs.get("source") or ""
-    variable = pairs.get("env") or name
+    # As in Docker, `env` wins over `src`, and `src` names a variable if the type is env.
+    kind = pairs.get("type") or ("file" if file and not pairs.get("env") else "env")
+    variable = pairs.get("env") or file or name
     try:
-        if name and file:
+        if name and kind == "file" and file:
             links.resolve(file)
             return name, Path(file).read_bytes()
-        if name and variable in os.environ:
+        if name and kind == "env" and variable in os.environ:
             return name, os.fsencode(os.environ[variable])
     except OSError as error:
         raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'--secret'") from None

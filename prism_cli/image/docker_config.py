@@ -1,6 +1,7 @@
 """Reads the credentials in a config.json that `docker login` or `podman login` has written."""
 
 import json
+import os
 from base64 import b64decode
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from prism.image.v1 import image_pb2
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_registry
+from prism_formats.archive import links
 
 
 def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
@@ -24,8 +26,10 @@ def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
         InvalidArgumentError: A registry's address is invalid.
     """
     wanted = parse_registry(registry, "REGISTRY") if registry else ""
+    file = Path(os.path.expanduser(path))
     try:
-        content = json.loads(path.expanduser().read_bytes())
+        links.resolve(file)
+        content = json.loads(file.read_bytes())
         entries = dict(content.get("auths") or {}).items()
         candidates = [_to_login(key, entry) for key, entry in entries if _is_for(key, wanted)]
     except OSError as error:

@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 from prism.image.v1 import image_pb2
@@ -24,7 +24,7 @@ from prism_client.sync.client import Client
 from prism_contract.image_names import parse_registry
 
 #: Limit for a password on standard input. The cluster accepts no password this long.
-_PASSWORD_CHARACTERS_MAX = 64 * 1024
+_PASSWORD_BYTES_MAX: Final = 64 * 1024
 
 
 @command(
@@ -98,7 +98,11 @@ def _read_login(registry: str, username: str, password_stdin: bool) -> image_pb2
     if password_stdin:
         if not username:
             raise typer.BadParameter("needs --username", param_hint="'--password-stdin'")
-        password = sys.stdin.read(_PASSWORD_CHARACTERS_MAX).removesuffix("\n").removesuffix("\r")
+        data = sys.stdin.buffer.read(_PASSWORD_BYTES_MAX)
+        try:
+            password = data.decode().removesuffix("\n").removesuffix("\r")
+        except UnicodeDecodeError:
+            raise typer.BadParameter("is not UTF-8", param_hint="'--password-stdin'") from None
     elif sys.stdin.isatty():
         username = username or typer.prompt(f"Username for {registry}", err=True)
         password = typer.prompt("Password", hide_input=True, err=True)

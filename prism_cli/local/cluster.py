@@ -267,7 +267,8 @@ def delete_files() -> None:
         print(f"The cluster is down. {RUN} was kept, because it contains {', '.join(remaining)}.")
         return
     (RUN / "settings").unlink()
-    RUN.rmdir()
+    with contextlib.suppress(OSError):  # RUN may be a symbolic link or a mount point.
+        RUN.rmdir()
     print("The cluster is down, and its files are deleted.")
 
 
@@ -359,10 +360,12 @@ def run(
     Raises:
         ClusterError: The program is not installed, or does not end in time.
     """
+    # The project and the region in the user's context file belong to another cluster.
+    overrides = {"PRISM_PROJECT": "", "PRISM_REGION": ""} if program == "prismctl" else {}
     try:
         return subprocess.run(  # noqa: S603
             (str(BIN / program), *arguments),
-            env=ENVIRONMENT,
+            env=ENVIRONMENT | overrides,
             input=text,
             capture_output=True,
             text=True,

@@ -290,9 +290,9 @@ def up() -> None:
     settings = {"base": ports.base, "agents": agents, "egress": egress, "vm": vm}
     if shared_with := SUDO_UID or (stored_settings or {}).get("shared_with"):
         settings["shared_with"] = shared_with
+    RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
+    check_private()
     if stored_settings != settings:
-        RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
-        check_private()
         write_settings(settings)
     create_secrets_key()
     if not missing:

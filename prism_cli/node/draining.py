@@ -107,7 +107,7 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
     """Wait until a node has no sandboxes and its data is on other nodes. Return the node.
 
     Raises:
-        CliError: The node is not empty at the deadline, or it is LOST.
+        CliError: The node is not empty at the deadline, it is LOST, or it was uncordoned.
     """
     with spinner("draining") as show:
         while True:
@@ -115,6 +115,8 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
             node = client.call(lambda stubs: stubs.nodes.GetNode, request)
             if node.state == node_pb2.NODE_STATE_LOST:
                 raise CliError(f"{node.name} is LOST; its sandboxes may still run when it returns")
+            if not node.cordoned:
+                raise CliError(f"the drain was cancelled: {node.name} is not cordoned any more")
             if not node.sandboxes and not node.moving:
                 return node
             if not deadline.left_s:

@@ -294,6 +294,8 @@ def test_compose_files_follow_no_link_of_a_sandbox(
     [
         "image build -t a --secret id=a,src={0}/out/key {0}",
         "image import {0}/out/key a",
+        "image login --file {0}/out/key",
+        "history export web --format jsonl {0}/out/new",
         "image export a {0}/out/key",
         "recording import {0}/out/key a",
         "recording export a {0}/out/key",

@@ -125,3 +125,22 @@ def test_the_programs_that_a_recovery_has_ended_are_not_running(
     ]
     assert b"Also running" in inline("history", "web", "0").stdout
     assert b"Ended programs" in inline("history", "web", "1").stdout
+
+
+def test_a_warning_of_an_earlier_page_is_printed_once(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_steps(request: pb.ListStepsRequest) -> pb.ListStepsResponse:
+        if request.page_token == "7":
+            return pb.ListStepsResponse(steps=[command(7, "make")])
+        number = 6 if request.page_token else 5
+        return pb.ListStepsResponse(
+            steps=[command(number, "make")], next_page_token=str(number + 1), warning="no answer"
+        )
+
+    fake.steps = [command(7, "make")]
+    monkeypatch.setattr(fake, "ListSteps", list_steps)
+    assert inline("history", "web", "--search", "make").stderr.count(b"no answer") == 1
+    unread = inline("history", "web", "2", status=1).stderr
+    assert b"no answer" in unread
+    assert b"it is lost" not in unread

@@ -185,3 +185,15 @@ def test_prune_keeps_a_volume_whose_name_only_begins_like_a_cache(
     volumes = [volume_pb2.Volume(name=name) for name in names]
     fake.answers["ListVolumes"] = volume_pb2.ListVolumesResponse(volumes=volumes)
     assert inline("image", "prune").stdout.decode().split() == names[1:]
+
+
+def test_the_type_of_a_build_secret_is_not_ignored(inline: Run, tmp_path: Path) -> None:
+    (file := tmp_path / "token").touch()
+    for secret in (f"id=a,type=env,src={file}", "id=PATH,type=file", "id=PATH,type=ssh"):
+        done = inline("image", "build", str(tmp_path), "-t", "a", f"--secret={secret}", status=2)
+        assert b"--secret" in done.stderr
+
+
+def test_a_password_that_is_not_utf8_is_refused(inline: Run) -> None:
+    done = inline("image", "login", "-u", "me", "--password-stdin", stdin=b"\xff", status=2)
+    assert b"--password-stdin" in done.stderr

@@ -70,3 +70,15 @@ def test_down_with_a_region_keeps_the_local_cluster(
 ) -> None:
     monkeypatch.setattr(cluster, "down", lambda: pytest.fail("the cluster is deleted"))
     assert b"remove --region" in inline("--region", "west", "down", status=2).stderr
+
+
+def test_down_succeeds_if_the_directory_is_a_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(cluster, "RUN", tmp_path / "run")
+    (tmp_path / "disk").mkdir()
+    cluster.RUN.symlink_to("disk")
+    cluster.write_settings({"base": None})
+    cluster.down()
+    assert not any(cluster.RUN.iterdir())

@@ -47,3 +47,27 @@ def test_up_does_not_forget_running_agents(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(start, "check_ports", lambda _: pytest.fail("the cluster starts"))
     with pytest.raises(cluster.ClusterError, match="agent2 still runs"):
         start.up()
+
+
+def test_a_second_start_refuses_a_directory_that_others_can_write_to(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (cluster, start):
+        monkeypatch.setattr(module, "RUN", tmp_path)
+        monkeypatch.setattr(module, "SUDO_UID", None)
+    monkeypatch.setattr(start, "check_ports", lambda _: None)
+    monkeypatch.setattr(start, "start_all", lambda *_: pytest.fail("the cluster starts"))
+    cluster.write_settings({"base": None, "agents": 2, "egress": 0, "vm": "off"})
+    tmp_path.chmod(0o777)
+    with pytest.raises(cluster.ClusterError, match="other users can write"):
+        start.up()
+
+
+def test_up_ignores_the_project_and_the_region_in_the_context_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = tmp_path / "prismctl"
+    program.write_text('#!/bin/sh\necho "${PRISM_PROJECT-unset},${PRISM_REGION-unset}"')
+    program.chmod(0o700)
+    monkeypatch.setattr(cluster, "BIN", tmp_path)
+    assert cluster.run("prismctl", timeout_s=30).stdout == ",\n"

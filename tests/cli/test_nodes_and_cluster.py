@@ -62,6 +62,7 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
 ) -> None:
     fake.put("web")
     fake.put("gone", pb.SANDBOX_STATE_LOST)
+    node.cordoned = True
     assert b"removing 1 sandbox (web), because" in inline("node", "drain", "agent-1").stderr
     fake.fail("DrainNode", errors.PermissionDeniedError("needs the role operator"))
     assert (
@@ -81,6 +82,7 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
 def test_drain_waits_until_a_machine_that_has_moved_runs_again(
     inline: Run, fake: FakePrism, node: node_pb2.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    node.cordoned = True
     states = [pb.SANDBOX_STATE_READY, pb.SANDBOX_STATE_STARTING]
     fake.put("box", pb.SANDBOX_STATE_QUEUED, node_id="another")
     fake.put("stays", pb.SANDBOX_STATE_QUEUED, node_id=node.id)
@@ -89,6 +91,11 @@ def test_drain_waits_until_a_machine_that_has_moved_runs_again(
     assert done.stderr == b""
     assert states == []
     assert all(each.all_projects for each in fake.requests("ListSandboxes"))
+
+
+@pytest.mark.usefixtures("node")
+def test_waiting_for_a_drain_fails_if_the_node_was_uncordoned(inline: Run) -> None:
+    assert b"was cancelled" in inline("node", "drain", "agent-1", "--wait", status=1).stderr
 
 
 def test_a_crash_needs_a_confirmation_and_fails_unless_the_node_is_lost(
