@@ -80,6 +80,9 @@ class Sender:
                     session.secrets.discard(name)
                     removed = agent_pb2.SecretValue(name=name)
                     await write(agent_pb2.SessionResponse(secret=removed))
+            # A notification during one of these writes has woken nobody.
+            if session.error is not None or session.new_logins or session.needs_volumes:
+                continue
             wait_s = session.send_at_s - loop.time()
             if wait_s > _TIMER_RESOLUTION_S:
                 with contextlib.suppress(TimeoutError):

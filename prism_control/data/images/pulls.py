@@ -149,7 +149,6 @@ class PullHandler:
         # it.
         if len(remaining_quota.pulled) == 1:
             image, node = pulled[0]
-            records.check_ids(node.name, image.digest)
             self._copies.first_pulls.note(node, name, image.digest)
 
     async def _share(
@@ -282,6 +281,8 @@ class PullHandler:
                 async for response in pass_on(call, node.name):
                     await check_answer(response, node.name)
                     if response.HasField("image"):
+                        # If the quota is exceeded, all nodes delete what has this name.
+                        records.check_ids(node.name, response.image.digest)
                         remaining_quota.pulled[response.image.digest] = response.image.size_bytes
                         pulled[node.id] = response.image, node
                         confirm(self._api.machine(), response.image)

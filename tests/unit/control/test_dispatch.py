@@ -2,6 +2,8 @@
 
 import asyncio
 import math
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -22,12 +24,14 @@ from prism_contract.errors import (
 from prism_control.dispatch.session import NodePace
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
+from prism_control.state.events import RegistryLoginsChanged, VolumeRemoved
 from prism_control.state.model import ObservedState
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.secrets import PutSecret, RegistryLogin, RemoveSecret, SecretRow
 from prism_control.state.specs import NO_RESOURCES, SecretUse, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from tests.rigs.state_builders import create
+from tests.rigs.waiting import until
 from tests.unit.control.sessions import (
     NODE_ID,
     READY,
@@ -359,3 +363,31 @@ async def test_a_heartbeat_does_not_wait_behind_reports_that_are_not_committed(
             await agent.get("heartbeat_ack")
         sender.cancel()
     assert len(control.submitted) > 10, "the reports have not reached the leader"
+
+
+@pytest.mark.parametrize("change", ["end", "login"])
+async def test_the_sender_misses_no_change_during_a_write(control: Control, change: str) -> None:
+    kinds: list[str | None] = []
+
+    async def read() -> AsyncIterator[agent_pb2.SessionRequest]:
+        yield agent_pb2.SessionRequest(reports={"sequence": 1})
+        await until(lambda: kinds.count("registry_credentials") == 2)
+
+    async def write(response: agent_pb2.SessionResponse) -> None:
+        if response.HasField("report_ack"):
+            return
+        kinds.append(response.WhichOneof("response"))
+        if response.HasField("assignments"):
+            removed = Mock(spec=VolumeRemoved, row=Mock(directory="", node_id=NODE_ID))
+            control.dispatcher.observe([removed])
+        elif kinds[-2:] == ["assignments", "volumes"] and change == "end":
+            control.dispatcher.close()
+        elif kinds[-2:] == ["assignments", "volumes"]:
+            control.dispatcher.observe([Mock(spec=RegistryLoginsChanged, project="")])
+
+    async with asyncio.timeout(5):
+        if change == "end":
+            with pytest.raises(NotLeaderError):
+                await control.dispatcher.serve(register(), read(), write)
+        else:
+            await control.dispatcher.serve(register(), read(), write)

@@ -1,9 +1,10 @@
 """Images and snapshots: who may read them, when they are removed, and who gets a name."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from itertools import product
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.image.v1 import image_pb2 as pb
@@ -15,6 +16,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
+    PrismError,
     UnauthenticatedError,
     WrongStateError,
 )
@@ -26,6 +28,7 @@ from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.data import records
 from prism_control.data.copies.regions import PROJECT_ID
 from prism_control.data.copies.sources import digest_of
+from prism_control.data.images import pulls
 from prism_control.data.images.removal import RemovalHandler
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
@@ -34,7 +37,7 @@ from prism_control.state.nodes import OBJECT_STORE_LABEL
 from prism_control.state.objects import (
     Kind,
 )
-from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.projects import NO_QUOTA, CreateProject, Quota
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.objects import object_reference
@@ -398,3 +401,26 @@ async def test_a_snapshot_that_only_a_node_knows_is_shown_only_to_its_owner(lead
     found = await service.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name=listed.name), CALL)
     assert found.spec.image == f"snapshot://{listed.name}"
     assert [*found.spec.node_selector.values()] == ["n1"]
+
+
+async def test_a_pull_over_the_quota_does_not_remove_an_object_that_its_node_names(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader.run(CreateProject("", "p", Quota(image_bytes=10), 1, project_id="pj-1"))
+    caller.identity.set(caller.Caller(project="p"))
+    victim = leader.save("p.1//app:1", "n1", "n2")
+
+    async def respond(*_: object) -> AsyncIterator[pb.PullImageResponse]:
+        digest = victim.reference.removeprefix("p.1//")
+        yield pb.PullImageResponse(image=pb.Image(digest=digest, size_bytes=11))
+
+    monkeypatch.setattr(pulls, "pass_on", respond)
+    monkeypatch.setattr(records, "_REPORT_TIMEOUT_S", 0)
+    leader.agents["DeleteImage"] = delete = Mock(return_value=pb.DeleteImageResponse())
+    context = Mock(write=AsyncMock(), time_remaining=lambda: None, invocation_metadata=tuple)
+    request = pb.PullImageRequest(image="python:3", node="n1")
+    handler = pulls.PullHandler(leader.api, leader.quota, leader.copies)
+    with pytest.raises(PrismError) as caught:
+        await handler.serve(request, leader.machine, "p.1", context)
+    assert delete.call_args_list == []
+    assert isinstance(caught.value, WrongAnswerError)
