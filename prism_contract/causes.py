@@ -18,6 +18,8 @@ REQUESTED: Final = "REQUESTED"
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: The reason of a restorable sandbox that needs steps of which no replica can be read now.
 HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
+#: Metadata key of a HISTORY_UNREACHABLE error: a node could not load the history's base snapshot.
+BASE_UNAVAILABLE: Final = "base_unavailable"
 #: The reasons for which a node ends the programs of a restorable sandbox without recording their
 #: last changes. The sandbox then goes on from its history.
 CUT_OFF: Final = frozenset(

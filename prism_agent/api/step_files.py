@@ -22,7 +22,7 @@ from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.runner import JobRunner
 from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.sandboxes.history.histories import Histories
-from prism_contract.causes import HISTORY_UNREACHABLE
+from prism_contract.causes import BASE_UNAVAILABLE, HISTORY_UNREACHABLE
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.image_names import parse_step_name, split_owner
 from prism_contract.limits import UNCOPIED_STEPS_MAX
@@ -150,9 +150,13 @@ class StepOpener:
             hold(blob_id)
         try:
             await self._layers.loader.complete(base.blobs, base.owner, report)
-        except DataUnavailableError as error:  # the cluster keeps replicas of it for the history
-            text = f"snapshot {plain_name(base.name)}: {error.message}"
-            raise WrongStateError(text, reason=HISTORY_UNREACHABLE, retry_after_s=1.0) from None
+        except DataUnavailableError as error:  # only the leader knows whether a replica is left
+            raise WrongStateError(
+                f"snapshot {plain_name(base.name)}: {error.message}",
+                reason=HISTORY_UNREACHABLE,
+                retry_after_s=1.0,
+                metadata={BASE_UNAVAILABLE: "true"},
+            ) from None
         await self._snapshots.fetch_missing_chunks(base)  # marks it as complete
 
     async def _get_image(self, wanted: steps_pb2.StepFiles, below: Checkpoint) -> Image:

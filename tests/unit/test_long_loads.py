@@ -16,10 +16,13 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import pull
 from prism_agent.sandboxes.history import disk
 from prism_contract.errors import REPEAT, NodeUnreachableError, PrismError, StepPendingError
+from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.collector import Collector
 from prism_control.data.histories import recoveries, steps
 from prism_control.state.histories import DelayHistory, RejectNode
+from tests.rigs.leader import Leader
+from tests.rigs.state_builders import register
 
 _AWAY = NodeUnreachableError("it is away")
 _PENDING = StepPendingError("it loads")
@@ -85,6 +88,41 @@ async def test_a_base_whose_replicas_are_away_is_a_temporary_fault() -> None:
     with pytest.raises(PrismError) as raised:
         await opener.get_below(Mock(base=""), Mock(layers=("layer",)), Mock())
     assert raised.value.retry == REPEAT
+
+
+@pytest.mark.parametrize(
+    ("place", "retry"),
+    [("nowhere", None), ("node", REPEAT), ("store", REPEAT), ("region", REPEAT)],
+)
+async def test_a_step_is_not_tried_again_if_its_base_has_no_replica_left(
+    monkeypatch: pytest.MonkeyPatch, place: str, retry: str | None
+) -> None:
+    leader = Leader()
+    leader.run(register("n1"), register("n2"))
+    base = leader.save("snapshot://task", "n2", origin="west" if place == "region" else "")
+    leader.hold("n1", base.reference, is_partial=True)
+    if place != "node":
+        leader.hold("n2", base.reference, is_partial=True)
+    if place == "store":
+        leader.upload(base)
+    snapshots = MagicMock()
+    snapshots.find.return_value = Mock(is_machine=False, blobs=("layer",))
+    snapshots.find.return_value.name = "task"
+    snapshots.layers.loader.complete.side_effect = DataUnavailableError("no source has the data")
+
+    async def ask_agent(*_: object) -> None:
+        opener = StepOpener(Mock(), snapshots, Mock())
+        try:
+            await opener.get_below(Mock(base=""), Mock(layers=("layer",)), Mock())
+        except PrismError as error:
+            raise RemoteError(to_status(error)) from None
+
+    monkeypatch.setattr(steps, "ask_readers", ask_agent)
+    history = Mock(id="sb-1", owner="", base=base.reference)
+    step = steps.Step(history, Mock(earlier_step=None), Mock(writer=""), 1)
+    with pytest.raises(PrismError, match="snapshot task") as raised:
+        await steps.make_snapshot(leader.api, step, Mock(), None)
+    assert raised.value.retry == retry
 
 
 async def test_each_use_renews_the_snapshot_of_a_step() -> None:

@@ -26,7 +26,13 @@ from prism_control.calls.gate import HAS_DISK, Gate
 from prism_control.data.copies.sources import not_found, unreachable
 from prism_control.data.copies.table import CopyTable
 from prism_control.data.histories import readers
-from prism_control.data.histories.steps import Step, find_diff_base, find_step, make_snapshot
+from prism_control.data.histories.steps import (
+    Step,
+    find_diff_base,
+    find_step,
+    make_snapshot,
+    raise_if_base_is_lost,
+)
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
@@ -128,6 +134,8 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
             if has_answered or not steps or origin_of(error.reason) == "sandbox":
                 raise
             machine = await latest_machine(self._api, context)
+            for step in steps.values():
+                raise_if_base_is_lost(machine, step, error)
             if not any(readers.has_moved(machine, it.log, it.stream) for it in steps.values()):
                 raise
             async with contextlib.aclosing(self._serve(path, given, context, own)) as repeated:

@@ -10,7 +10,8 @@ from prism.agent.v1 import steps_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import AlreadyExistsError, NotFoundError
+from prism_contract.causes import BASE_UNAVAILABLE
+from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import (
     SNAPSHOT,
     add_owner,
@@ -38,6 +39,7 @@ from prism_control.data.histories.sharing import with_replicas
 from prism_control.encoding.logs import log_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
 from prism_control.state.histories import HistoryRow, Stream
+from prism_control.state.history_handlers import HISTORY_LOST
 from prism_control.state.logs import LogRow, PulledImage
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, new_sandbox
@@ -232,10 +234,32 @@ async def make_snapshot(
         await _save(api, step, files, node, pulling, is_recovery=is_recovery)
 
     ready = [it for it in nodes.values() if it.state is NodeState.READY]
-    await ask_readers(machine, step.log, save, ready if ready or is_recovery else None)
+    try:
+        await ask_readers(machine, step.log, save, ready if ready or is_recovery else None)
+    except PrismError as error:
+        raise_if_base_is_lost(api.machine(), step, error)
+        raise
     if (saved := api.machine().catalogue.named(step.name)) is None:
         raise no_step(step.history.id, step.number)
     return saved
+
+
+def raise_if_base_is_lost(machine: Machine, step: Step, error: PrismError) -> None:
+    """Raise a permanent error if a node lacks the step's base snapshot, and no replica is left."""
+    catalogue = machine.catalogue
+    if BASE_UNAVAILABLE not in error.metadata:
+        return
+    base = catalogue.rows.get(step.history.base)
+    if base is None or base.origin or catalogue.store_of(base):
+        return
+    # A LOST node can return, and a full inventory can omit a replica.
+    has_unlisted = any(catalogue.unlisted(node.id) for node in machine.nodes())
+    if not (has_unlisted or records.expected_holders(machine, base)):
+        raise WrongStateError(
+            f"snapshot {base.plain_name}: no node has a complete copy of it any more, and the "
+            f"steps of sandbox {step.history.name} need it",
+            reason=HISTORY_LOST,
+        ) from None
 
 
 def _expire_ms() -> int:
