@@ -55,7 +55,7 @@ def assign(tables: Tables, command: AssignSandboxes) -> Assigned:
 
 
 def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
-    """Resolve image names again that had no object when the sandboxes were created."""
+    """Pin the images that were not yet in the catalogue when the sandboxes were created."""
     for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
         if has_unresolved_image(row):
             spec = tables.with_image_object(row.spec)

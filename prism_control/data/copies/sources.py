@@ -302,7 +302,7 @@ def unreachable(machine: Machine, row: SavedRow) -> PrismError:
 
 
 def not_found(name: str, note: str = "") -> PrismError:
-    """Return the error for a name without an object. `note` is the `Search.note` about regions."""
+    """Return the error for a name that is not in the catalogue. `note` is a `Search.note`."""
     plain = without_owner(name)
     if plain.startswith(SNAPSHOT):
         text = f"there is no snapshot {plain.removeprefix(SNAPSHOT)!r}: see `prismctl snapshot ls`"

@@ -1,7 +1,8 @@
-"""Resolves the mounts whose names had no object when a sandbox was created (docs/architecture.md).
+"""Resolves mounted images and snapshots that were not in the catalogue at a sandbox's creation.
 
-Such a name is a step of a history, something in another region, or the tag of a registry. Each
-becomes an object before the sandbox starts, so that all copies of the sandbox get the same data.
+Such a mount names a step of a history, an image or snapshot in another region, or a tag in a
+registry. Its data is added to the catalogue before the sandbox starts, so that all copies of the
+sandbox get the same data (docs/architecture.md).
 """
 
 import asyncio

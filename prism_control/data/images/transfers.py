@@ -63,12 +63,12 @@ class TransferHandler:
     async def _find_name(
         self, reader: NodeRow, name: str, *, after_registry: bool
     ) -> pb.FindImageResponse:
-        """Resolve a name that had no object when the sandboxes of a node were created.
+        """Look up an image that was not in the catalogue when a node's sandboxes were created.
 
         Raises:
-            CopyInProgressError: The name has an object now, which the node's next assignments
-                contain.
-            NotFoundError: The name has no object, and no other node has pulled it.
+            CopyInProgressError: The catalogue has the image now. The node's next assignments
+                contain its reference.
+            NotFoundError: The catalogue still lacks the image, and no other node has pulled it.
         """
         machine = self._api.machine()
         note = ""

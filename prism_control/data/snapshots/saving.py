@@ -58,7 +58,7 @@ async def save_disk(
             "machine with an image and without volumes; leave out with_memory to save only files"
         )
 
-    # Trust the node only to describe the data. The leader sets all other fields.
+    # The node is not trusted, so the leader overwrites the id, the kind and the origin.
     snapshot.id = snapshot_id or generate_id("snap")
     snapshot.kind = request.kind
     _set_origin(machine, sandbox, snapshot)
