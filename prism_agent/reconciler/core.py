@@ -230,8 +230,8 @@ class Reconciler(Transitions):
                 return []
 
     def _converge_stopped(self, sandbox: Sandbox) -> list[Action]:
-        # If the stop overtakes a start, that epochs as done: the leader ignores reports with
-        # an older epoch.
+        # If the stop overtakes a start, that start counts as done: the leader ignores reports
+        # with an older epoch.
         sandbox.epoch = max(sandbox.epoch, sandbox.wanted.epoch)
         match sandbox.phase:
             case Phase.READY | Phase.PAUSED:
@@ -273,6 +273,14 @@ class Reconciler(Transitions):
             case _:
                 return []
 
+    def _start_again_if_missed(self, sandbox: Sandbox) -> list[Action]:
+        """Act on a newer start that was assigned during the action that has just ended."""
+        wanted = sandbox.wanted
+        must_run = wanted.desired in (Desired.RUNNING, Desired.PAUSED)
+        if must_run and wanted.restore is None and wanted.epoch > sandbox.epoch:
+            return self._converge_running(sandbox)
+        return []
+
     # ── outcomes of actions, and events on the node ──
 
     def started(self, sandbox_id: str, runtime: str, memory_format: str = "") -> list[Action]:
@@ -295,7 +303,7 @@ class Reconciler(Transitions):
             actions.append(Resize(sandbox_id))
         if sandbox.wanted.desired is Desired.PAUSED:
             actions.append(self._pause(sandbox))
-        return actions + self._freeze_if_fenced(sandbox)
+        return actions + self._freeze_if_fenced(sandbox) + self._start_again_if_missed(sandbox)
 
     def start_failed(
         self, sandbox_id: str, reason: str, message: str, *, has_memory: bool = False
@@ -315,7 +323,7 @@ class Reconciler(Transitions):
             actions = self._delete(sandbox)
         elif sandbox.has_memory:
             actions = [self._report_stopped(sandbox)]
-        return self._start_next() + actions
+        return self._start_next() + actions + self._start_again_if_missed(sandbox)
 
     def start_is_slow(self, sandbox_id: str) -> list[Action]:
         """Handle a `Start` that may take minutes. It no longer counts for `starts_max`."""
@@ -365,13 +373,13 @@ class Reconciler(Transitions):
         if not sandbox.is_first_start:
             # It keeps its files, and its owner can start or restore it again.
             sandbox.phase = Phase.STOPPED
-            return [self._report_stopped(sandbox)]
-        return actions
+            actions = [self._report_stopped(sandbox)]
+        return actions + self._start_again_if_missed(sandbox)
 
     def restore_prepared(self, sandbox_id: str, epoch: int, failure: str | None) -> list[Action]:
         """Apply or reject a restore after its `PrepareRestore`. `failure` is None on success.
 
-        Call this while no other action is in progress. In both cases the epochs as done.
+        Call this while no other action is in progress. In both cases its epoch counts as done.
         """
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or not sandbox.awaits_restore:
@@ -513,9 +521,13 @@ class Reconciler(Transitions):
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase not in UP:
             return []
+        if sandbox.must_be_deleted:
+            # The delete has waited for a pause, resume or save, which now has no outcome.
+            sandbox.phase = Phase.STOPPED
+            return self._delete(sandbox)
         actions = self._fail(sandbox, reason, message)
         sandbox.phase = Phase.STOPPED
-        return actions
+        return actions + self._start_again_if_missed(sandbox)
 
     def expired(self, sandbox_id: str, reason: str, message: str) -> list[Action]:
         """Delete a sandbox whose TTL or idle timeout has passed, without waiting for the leader."""

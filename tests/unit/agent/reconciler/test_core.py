@@ -40,6 +40,38 @@ from tests.rigs.seeds import more
 from tests.unit.agent.reconciler.builders import assignment, ready
 
 
+def test_a_delete_that_waits_for_a_pause_happens_if_the_sandbox_dies_first() -> None:
+    reconciler = ready()
+    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], complete=False)
+    assert reconciler.expired("a", "TTL_EXPIRED", "x") == []
+    assert reconciler.died("a", "SUPERVISOR_DIED", "x") == [Delete("a", 5.0)]
+    assert reconciler.sandboxes["a"].reason == "TTL_EXPIRED"
+
+
+@pytest.mark.parametrize("outcome", ["started", "start failed", "pull failed", "died"])
+def test_a_newer_start_that_arrives_during_an_action_follows_it(outcome: str) -> None:
+    reconciler = Reconciler(4)
+    reconciler.assign(1, [assignment()], complete=False)
+    if outcome == "pull failed":
+        reconciler.image_missing("a")
+    elif outcome == "died":
+        reconciler.started("a", "r")
+        reconciler.assign(1, [assignment(desired=Desired.PAUSED)], complete=False)
+    assert reconciler.assign(1, [assignment(start=2)], complete=False) == []
+    if outcome == "started":
+        assert Stop("a", 5.0) in reconciler.started("a", "r")
+        actions = reconciler.stopped("a")
+    elif outcome == "start failed":
+        actions = reconciler.start_failed("a", "START_FAILED", "x")
+    elif outcome == "pull failed":
+        actions = reconciler.pull_failed("a", "IMAGE_NOT_FOUND", "x")
+    else:
+        actions = reconciler.died("a", "SUPERVISOR_DIED", "x")
+    assert Start("a") in actions
+    assert reconciler.sandboxes["a"].epoch == 2
+    reconciler.check()
+
+
 def test_assignments_that_are_repeated_or_old_are_ignored() -> None:
     reconciler = ready(assignment(placed_epoch=3))
     assert reconciler.assign(2, [assignment(placed_epoch=3)], complete=True) == []
