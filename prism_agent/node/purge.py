@@ -19,7 +19,7 @@ from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
-from prism_agent.storage.journal import Journal
+from prism_agent.storage.journal import Journal, is_safe_id
 from prism_contract.errors import StartupError
 
 #: The fixed part of the time for all deletes.
@@ -62,7 +62,8 @@ async def purge(data_dir: Path) -> None:
             await runtime.close()
         # The steps above only log some errors. After a purge no later process would retry, so look
         # for leftovers here.
-        leftovers = [*os.listdir(journal.path), *(cgroups.names() if cgroups is not None else ())]
+        leftovers = [name for name in os.listdir(journal.path) if is_safe_id(name)]
+        leftovers += cgroups.names() if cgroups is not None else ()
         leftovers += [tag for _, tag in find_supervisors(f"{data.state.node_id}/")]
         if cgroups is not None and cgroups.close():
             zram.remove_swap()

@@ -240,13 +240,13 @@ class Journal:
     def _checkpoint(self) -> tuple[int, bool]:
         """Return the number of pages in `journal-wal`, and whether all of them were copied."""
         self._copied = self.position
-        # A separate connection, so that the checkpoint does not delay writes.
-        with contextlib.closing(sqlite3.connect(self._file)) as connection:
-            try:
+        try:
+            # A separate connection, so that the checkpoint does not delay writes.
+            with contextlib.closing(sqlite3.connect(self._file)) as connection:
                 _, written, copied = connection.execute("PRAGMA wal_checkpoint").fetchone()
-            except sqlite3.Error as error:
-                logger.warning("cannot shorten the journal", extra={"error": str(error)})
-                return 0, False
+        except sqlite3.Error as error:
+            logger.warning("cannot shorten the journal", extra={"error": str(error)})
+            return 0, False
         return written, written == copied
 
     # ── reading ──
@@ -257,7 +257,7 @@ class Journal:
             rows = self._open().execute("SELECT * FROM records").fetchall()
             forgotten = {key for key, record in self._pending.items() if record is None}
         records: dict[str, Record] = {}
-        unknown = {entry.name for entry in os.scandir(self.path)}
+        unknown = set(filter(is_safe_id, os.listdir(self.path)))
         for key, checksum, content in rows:
             try:
                 if zlib.crc32(content) != checksum:

@@ -40,7 +40,7 @@ class Reading(msgspec.Struct, frozen=True):
     """One measurement of a sandbox's usage and limits.
 
     Attributes:
-        cpu_s: Its CPU time since its start; 0 if nothing counts it.
+        cpu_s: Its CPU time since its start; 0 if nothing counts it, or it cannot be read now.
         disk_mib: Its disk space; None if it cannot be measured now. Then the last value stays.
         cpu_cores: Its CPU limit.
     """
@@ -145,15 +145,16 @@ class UsageLedger:
         elapsed_s = max(0.0, now_s - counted.at_s)
         counted.at_s = now_s
         if reading is not None:
+            cpu_s = reading.cpu_s or counted.cpu_s
             # The counter begins again with each start.
-            is_same_start = reading.cpu_s >= counted.cpu_s
-            sums.cpu_s += reading.cpu_s - (counted.cpu_s if is_same_start else 0.0)
+            is_same_start = cpu_s >= counted.cpu_s
+            sums.cpu_s += cpu_s - (counted.cpu_s if is_same_start else 0.0)
             before = reading.memory_mib if counted.memory_mib < 0 else counted.memory_mib
             sums.memory_mib_s += (before + reading.memory_mib) / 2 * elapsed_s
             sums.run_s += elapsed_s
             sums.cpu_limit_s += reading.cpu_cores * elapsed_s
             sums.memory_limit_mib_s += reading.memory_limit_mib * elapsed_s
-            counted.cpu_s = reading.cpu_s
+            counted.cpu_s = cpu_s
             counted.memory_mib = reading.memory_mib
             if reading.disk_mib is not None:
                 counted.disk_mib = reading.disk_mib

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import random
+import sqlite3
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -253,3 +254,26 @@ def test_records_that_a_full_disk_refuses_are_written_later(
         journal.flush()
         assert journal.failure("sb-2") is None
         assert list(read_journal(path)[0]) == ["sb-1", "sb-2"]
+
+
+def test_a_checkpoint_without_a_free_descriptor_can_be_repeated(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.closing(Journal(path)) as journal:
+        journal.save(make_record("sb-1"))
+        with monkeypatch.context() as broken:
+            broken.setattr(os, "fdatasync", Mock(side_effect=OSError(errno.EIO, "broken")))
+            with pytest.raises(OSError, match="broken"):
+                journal.sync()
+            error = sqlite3.OperationalError("unable to open database file")
+            broken.setattr(sqlite3, "connect", Mock(side_effect=error))
+            with pytest.raises(OSError, match="could not be synced"):
+                journal.sync()
+        journal.sync()
+        assert journal.synced == journal.position
+
+
+def test_a_name_that_no_sandbox_can_have_is_not_a_leftover(path: Path) -> None:
+    (path / "lost+found").mkdir()
+    (path / "sb-1").mkdir()
+    assert read_journal(path) == ({}, ["sb-1"])

@@ -98,3 +98,11 @@ def test_the_disk_of_a_stopped_sandbox_still_counts_after_a_reboot(
     clock.now_s += 10
     again.count("s", "ml", None)
     assert again.projects["ml"].disk_mib_s == 100.0
+
+
+def test_a_counter_that_cannot_be_read_once_is_not_billed_again(tmp_path: Path) -> None:
+    ledger = UsageLedger(tmp_path / "usage", "boot")
+    ledger.start("s", "ml")
+    for cpu_s in (1000.0, 0.0, 1001.0):
+        ledger.count("s", "ml", reading(cpu_s))
+    assert ledger.projects["ml"].cpu_s == 1001.0
