@@ -65,6 +65,9 @@ _ADDRESSES_MAX: Final = 32
 #: Minimum time between two heartbeats. Changes of the inventory in this time share one heartbeat,
 #: so the agent stays below the leader's rate limit, which would delay its reports.
 _HEARTBEAT_GAP_S: Final = 0.05
+#: Minimum time between the beginnings of two sessions. Each registration is a write for the
+#: cluster, and a session can end at once each time, for example if the disk refuses a rescue.
+_SESSION_GAP_S: Final = 0.5
 #: The fields that are set in the node's state if the control plane has lost writes.
 _RESCUE_STATE: Final = {"must_rescue": True, "must_rescue_network_volumes": True}
 
@@ -182,8 +185,10 @@ class Session:
                 # The jitter keeps agents from all connecting to a restarted leader at once.
                 await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # noqa: S311
                 continue
-            was_leader = await self._connect(address)
-            attempt = 0 if was_leader else attempt
+            began_s = time.monotonic()
+            if await self._connect(address):
+                attempt = 0
+                await asyncio.sleep(began_s + _SESSION_GAP_S - time.monotonic())
 
     def _all_addresses(self, *first: str) -> list[str]:
         # A dict removes duplicates and keeps the order.

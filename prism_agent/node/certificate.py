@@ -112,8 +112,10 @@ class AgentCertificate:
         """Get a certificate from the first control node that answers.
 
         Raises:
-            StartupError: The cluster refuses.
+            StartupError: The cluster refuses, or no control node is known.
         """
+        if not self._settings.control:
+            raise StartupError("--join-token-file: needs --control")
         key, signing_request = create_request()
         request = join_pb2.JoinAgentRequest(
             token=token,
@@ -133,7 +135,7 @@ class AgentCertificate:
                         raise StartupError(
                             f"--control: {address} is not the API port, which is usually 8008"
                         ) from None
-                    if (text := f"{address}: {error or 'timed out'}") not in logged:
+                    if (text := f"{address}: {str(error) or 'timed out'}") not in logged:
                         logged.add(text)
                         logger.warning("cannot join yet: %s", text)
                     continue
