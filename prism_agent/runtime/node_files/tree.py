@@ -49,6 +49,10 @@ from prism_formats.checkpoints import checkpoint
 
 #: Maximum symbolic links in a row that the kernel follows.
 _LINKS_MAX: Final = 40
+#: Errors that mean that the user cannot enter a directory. Other errors may be temporary.
+_CANNOT_ENTER_ERRNOS: Final = frozenset(
+    {errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENAMETOOLONG}
+)
 #: Permissions of new files.
 MODE_NEW: Final = 0o644
 
@@ -138,11 +142,14 @@ class SandboxFiles:
         return _join(self.split(path, field))
 
     def _base_directory(self) -> str:
-        """Return the base of relative paths: the working directory, or / if that is missing."""
+        """Return the base of relative paths: the working directory, or / if that is unusable."""
         try:
             system.close(self.rights.find(self._root, self._working_directory, os.O_DIRECTORY))
-        except (OSError, WrongStateError):
+        except WrongStateError:
             return "/"
+        except OSError as error:
+            if error.errno in _CANNOT_ENTER_ERRNOS:
+                return "/"
         return self._working_directory
 
     def _track(self, descriptor: int) -> int:

@@ -103,7 +103,8 @@ class OwnerNames:
     def __init__(self, root: int) -> None:
         self._users: dict[str, str] = {}
         self._groups: dict[str, str] = {}
-        with contextlib.suppress(QueueFullError):  # the call may have changed a file already
+        # Do not fail, because the call may have changed a file already.
+        with contextlib.suppress(QueueFullError, WrongStateError):
             self._users = _names_of(_read_entries(root, "etc/passwd", _PASSWD))
             self._groups = _names_of(_read_entries(root, "etc/group", _GROUP))
 
@@ -147,11 +148,11 @@ def _is_id(text: str) -> bool:
 
 def _find_by_name_or_id(entries: list[tuple[str, ...]], text: str) -> tuple[str, ...] | None:
     """Return the entry with this name, or with this id if no entry has the name."""
-    for index in (0, 2):
-        for entry in entries:
-            if entry[index] == text:
-                return entry
-    return None
+    for entry in entries:
+        if entry[0] == text:
+            return entry
+    digits = text.lstrip("0")
+    return next((entry for entry in entries if text and entry[2].lstrip("0") == digits), None)
 
 
 def _read_entries(

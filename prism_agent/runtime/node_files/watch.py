@@ -175,6 +175,7 @@ class DirectoryWatch:
             elif not is_temporary(event.name, is_directory) and (
                 not _UNNAMED.fullmatch(event.name) or self._tree.has(directory, event.name)
             ):
+                self._tree.retry_watch(directory, event.name)
                 batch.add(MODIFIED, self._tree.join(directory, event.name), is_directory)
         if events and events[-1].mask & inotify.MOVED_TO:
             self._last_move = last_move

@@ -201,6 +201,12 @@ class WatchedTree:
         elif is_directory and self._is_recursive:
             self._add_child(new, name)
 
+    def retry_watch(self, directory: Directory, name: str) -> None:
+        """Record a change of a subdirectory's attributes: the user may be able to read it now."""
+        child = directory.children.get(name)
+        if child is not None and child.watch is None:
+            self._unchecked.append(child)
+
     def release(self, directory: Directory) -> None:
         """End the watches of a directory and its subdirectories, and drop the subdirectories."""
         pending = list(directory.children.values())

@@ -65,11 +65,11 @@ class PendingFile:
                 for name in _attributes_of(file):
                     if name.startswith("user."):
                         system.removexattr(file, name)
-            elif old is not None:
-                mode = mode or stat.S_IMODE(old[1].st_mode)
+            elif not mode:
+                mode = MODE_NEW if old is None else stat.S_IMODE(old[1].st_mode)
             set_attributes(file, attributes)  # before the mode is set, which could forbid it
             if mode or not is_copied:
-                system.fchmod(file, mode or MODE_NEW)
+                system.fchmod(file, mode)
             if modified_ns is not None:
                 system.utime(file, ns=(modified_ns, modified_ns))
             if not is_copied:

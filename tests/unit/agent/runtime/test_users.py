@@ -136,3 +136,14 @@ def test_a_lack_of_descriptors_does_not_give_a_user_the_group_of_root(
     with pytest.raises(QueueFullError):
         find_user(root, "8")
     assert user_database.OwnerNames(root).find(8, 8) == ("8", "8")
+
+
+def test_an_id_with_leading_zeros_finds_its_user(root: int) -> None:
+    assert find_user(root, "008") == find_user(root, "8")
+
+
+def test_a_file_is_described_although_the_names_cannot_be_read(
+    root: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_database, "open_inside", Mock(side_effect=OSError(errno.EIO, "")))
+    assert user_database.OwnerNames(root).find(8, 8) == ("8", "8")

@@ -5,6 +5,7 @@ import errno
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -101,3 +102,24 @@ def test_a_moved_link_is_described_with_its_target(tmp_path: Path) -> None:
     files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
     with contextlib.closing(files):
         assert files.move("/link", "/moved").link_target == "target"
+
+
+def test_a_replaced_file_without_any_permission_gets_none(tmp_path: Path) -> None:
+    """Some distributions give /etc/shadow the mode 0."""
+    (tmp_path / "shadow").touch(mode=0)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    with contextlib.closing(files):
+        assert PendingFile(files, "/shadow").finish(0, None, {}).mode == 0
+        assert PendingFile(files, "/new").finish(0, None, {}).mode == 0o644
+
+
+@pytest.mark.parametrize(
+    ("code", "path"), [(errno.ENOENT, "/a"), (errno.EMFILE, "/work/a"), (errno.EIO, "/work/a")]
+)
+def test_a_fault_of_the_node_does_not_change_what_a_relative_path_means(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, path: str
+) -> None:
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()), "/work")
+    monkeypatch.setattr(files.rights, "find", Mock(side_effect=OSError(code, "")))
+    with contextlib.closing(files):
+        assert files.absolute("a") == path

@@ -310,3 +310,25 @@ def test_a_directory_that_became_a_file_during_an_overflow_is_removed(watched: W
     shutil.rmtree(watched.path)
     watched.path.touch()
     assert watched.short() == [(REMOVED, "/w")]
+
+
+def test_a_directory_is_watched_once_the_user_may_read_it(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add = inotify.Inotify.add
+
+    def add_if_public(queue: inotify.Inotify, directory: int, mask: int) -> int:
+        if not os.fstat(directory).st_mode & 0o004:
+            raise PermissionError(errno.EACCES, "no")
+        return add(queue, directory, mask)
+
+    watched.path.chmod(0o755)
+    watched.events()
+    monkeypatch.setattr(inotify.Inotify, "add", add_if_public)
+    (watched.path / "d").mkdir(mode=0o700)
+    (watched.path / "d/early").symlink_to("x")
+    assert watched.short() == [(CREATED, "d")]
+    (watched.path / "d").chmod(0o755)
+    assert watched.short() == [(MODIFIED, "d"), (CREATED, "d/early")]
+    (watched.path / "d/late").symlink_to("x")
+    assert watched.short() == [(CREATED, "d/late")]
