@@ -42,10 +42,14 @@ def resize_files(directory: Path, limits: sandbox_pb2.Limits) -> None:
     Raises:
         OSError: EOPNOTSUPP: The sandbox's disk gets the new size at the next start, or never.
     """
-    size_bytes = (directory / DISK).stat().st_size
-    if size_bytes < limits.disk_bytes:
+    check_disk_size((directory / DISK).stat().st_size, limits.disk_bytes)
+
+
+def check_disk_size(size_bytes: int, wanted_bytes: int) -> None:
+    """Raise OSError with EOPNOTSUPP if the disk of a running sandbox has another size."""
+    if size_bytes < wanted_bytes:
         text = "the disk grows at the next start: stop the sandbox, and start it again"
         raise OSError(errno.EOPNOTSUPP, text)
-    if size_bytes > limits.disk_bytes:
+    if size_bytes > wanted_bytes:
         text = f"the disk keeps its size of {size_bytes >> 20} MiB, because it cannot shrink"
         raise OSError(errno.EOPNOTSUPP, text)

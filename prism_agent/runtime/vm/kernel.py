@@ -6,6 +6,7 @@ import lzma
 import re
 import shutil
 import stat
+import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,7 +83,7 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
     """Copy a kernel to a file, and read its modules in ../lib/modules/VERSION. Blocking.
 
     Raises:
-        StartError: The kernel lacks a driver.
+        StartError: The kernel lacks a driver, or a module is damaged.
         OSError: A file cannot be read.
     """
     path = path.resolve()
@@ -102,7 +103,10 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
                 f"--vm-kernel: {path} has no module {name} that is plain, or packed with xz or "
                 "gzip: use Debian's linux-image-cloud-amd64"
             )
-        content = _UNPACK[files[name].suffix](files[name].read_bytes())
+        try:
+            content = _UNPACK[files[name].suffix](files[name].read_bytes())
+        except (lzma.LZMAError, zlib.error, gzip.BadGzipFile, EOFError) as error:
+            raise StartError(f"--vm-kernel: {files[name]} is damaged: {error}") from None
         dependencies = match[1].decode() if (match := _DEPENDS.search(content)) else ""
         modules[name] = Module(content, tuple(map(_name_of, filter(None, dependencies.split(",")))))
         pending += modules[name].needs

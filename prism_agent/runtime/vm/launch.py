@@ -132,10 +132,8 @@ class Launch:
         """Add volumes and other mounts, from the settings that `Volumes.settings` yields."""
         for setting in settings:
             kind = setting.partition("=")[0]
-            if (
-                kind == "fill-locks"
-            ):  # a guest cannot lock a volume on the node; see `VolumeWriters`
-                continue
+            if kind == "fill-locks":
+                continue  # a guest cannot lock a volume on the node; see `VolumeWriters`
             is_volume = kind in ("volume", "read-only-volume")
             self.guest_settings.append(
                 f"{kind}={self._share(_VOLUMES, setting)}" if is_volume else setting

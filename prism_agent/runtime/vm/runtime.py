@@ -26,6 +26,7 @@ from prism_agent.data.disks.saved_machine import (
     SavedMachine,
     find_saved,
     forget_memory,
+    read_header,
     remove_old_tickets,
     saved_blocks,
     ticket_of,
@@ -45,7 +46,7 @@ from prism_agent.runtime.cgroup_runtime import CgroupRuntime
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.runtime.id_ranges import IdRanges
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
-from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
+from prism_agent.runtime.limits import check_disk_size, limits_with_defaults, shared_memory_bytes
 from prism_agent.runtime.namespaces.runtime import open_log
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import qemu, saving, sizes
@@ -179,9 +180,8 @@ class VmRuntime(CgroupRuntime):
         records = self._journal.load()[0].values()
         if any(each.boot_id == boot_id() and each.phase in UP for each in records):
             with contextlib.suppress(FileNotFoundError):
-                boot, is_complete, problem = result_file.read_text("utf-8", "replace").partition(
-                    "\n"
-                )
+                result = result_file.read_text("utf-8", "replace")
+                boot, is_complete, problem = result.partition("\n")
                 if boot == boot_id() and problem:
                     raise StartError(f"{problem} (tested again at a start without sandboxes)")
                 if boot == boot_id() and is_complete:
@@ -227,11 +227,8 @@ class VmRuntime(CgroupRuntime):
         del devices
         limits = limits_with_defaults(spec)
         sizes.check_memory(limits)
-        source = (
-            ticket_of(disks.writable_disk)
-            if ticket_of(disks.writable_disk).exists()
-            else disks.writable_disk
-        )
+        ticket = ticket_of(disks.writable_disk)
+        source = ticket if ticket.exists() else disks.writable_disk
         if saved := find_saved(source):
             is_copy = source != disks.writable_disk and not record.wanted.resumes
             if not disks.may_resume:
@@ -462,7 +459,9 @@ class VmRuntime(CgroupRuntime):
                 "vm applies new limits of memory, processes and open files, and another number of "
                 "processors, only after a restart of the sandbox",
             )
-        await run_in_thread(resize_files, self._journal.directory(record.sandbox_id), limits)
+        disk = self._journal.directory(record.sandbox_id) / DISK
+        wanted_bytes = limits.disk_bytes - limits.disk_bytes % BLOCK_BYTES
+        check_disk_size(await run_in_thread(_disk_bytes, disk), wanted_bytes)
 
     def final_usage(self, record: Record) -> Usage:
         """Return the usage of the VM's cgroup, with the figures that the guest reports."""
@@ -536,6 +535,13 @@ class VmRuntime(CgroupRuntime):
         """Do nothing: the runtime `namespaces` also removes the cgroups of this runtime."""
         del keep
         return []
+
+
+def _disk_bytes(disk: Path) -> int:
+    """Return the size of a disk, without the memory that follows it in the file of a resumed VM."""
+    with disk.open("rb", buffering=0) as file:
+        saved = read_header(file.fileno())
+    return saved.disk_bytes if saved else disk.stat().st_size
 
 
 def _base_snapshot(disks: SandboxDisks) -> MountedLayer | None:

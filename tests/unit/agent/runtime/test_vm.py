@@ -22,6 +22,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
+from prism_agent.data.disks.saved_machine import SavedMachine, mark_used
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.workers.runner import TURNS_MAX
 from prism_agent.errors import StartError
@@ -30,6 +31,7 @@ from prism_agent.linux import guest_calls
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.linux.guest_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.linux.seccomp import build_ioctl_filter
+from prism_agent.runtime.limits import limits_with_defaults
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.runtime_state import RuntimeState
@@ -297,3 +299,36 @@ async def test_cancelled_calls_to_a_silent_guest_keep_a_limited_number_of_thread
         is_over = [each.done() for each in ends]
     await asyncio.wait(ends)
     assert is_over == [True, False, False]
+
+
+@pytest.mark.parametrize(("limit_bytes", "is_resumed"), [(64 * MIB, True), (64 * MIB + 1, False)])
+async def test_a_resize_compares_the_limit_with_the_disk_that_the_guest_has(
+    tmp_path: Path, limit_bytes: int, is_resumed: bool
+) -> None:
+    """A disk has whole blocks, and the file of a resumed machine also has its memory."""
+    with (tmp_path / "disk").open("wb") as file:
+        file.truncate((192 if is_resumed else 64) * MIB)
+        if is_resumed:
+            mark_used(file.fileno(), SavedMachine(machine="", disk_bytes=64 * MIB))
+    journal = Mock(load=lambda: ({}, []), directory=lambda _: tmp_path)
+    data = Mock(path=tmp_path, network_volumes=None)
+    runtime = VmRuntime(data, journal, Mock(), vm_settings("vm", "", AUTO))
+    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(disk_bytes=limit_bytes))
+    record = Record.unassigned("sb-1", "", "vm")
+    RuntimeState(record).memory_bytes = limits_with_defaults(spec).memory_bytes
+    RuntimeState(record).shape = sizes.shape(limits_with_defaults(spec))
+    await runtime.resize(record, spec)
+    spec.limits.disk_bytes = 192 * MIB
+    with pytest.raises(OSError, match="grows at the next start"):
+        await runtime.resize(record, spec)
+
+
+@pytest.mark.parametrize("suffix", [".xz", ".gz"])
+def test_a_damaged_module_is_named(tmp_path: Path, suffix: str) -> None:
+    (kernel := tmp_path / "boot/vmlinuz-1.0").parent.mkdir()
+    kernel.touch()
+    (modules := tmp_path / "lib/modules/1.0/kernel").mkdir(parents=True)
+    modules.with_name("modules.builtin").touch()
+    (modules / f"tcp_diag.ko{suffix}").write_bytes(b"\x1f\x8b")
+    with pytest.raises(StartError, match=r"tcp_diag\.ko.* is damaged"):
+        load_kernel(kernel, tmp_path / "copy")
