@@ -121,6 +121,23 @@ async def test_an_image_without_modprobe_gets_modules_and_storage_for_containers
     assert await check(agent, "cat /var/lib/docker/up/new") == "kept"
 
 
+async def test_neither_storage_for_containers_nor_an_init_system_hides_a_mount(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    paths = ("/var/lib/containers/storage", "/run/app/data", "/run/app/data/in", "/run/.hidden")
+    control_plane.put_secret("KEY", "value")
+    spec = pb.SandboxSpec(mounts=[pb.Mount(path=each) for each in paths])
+    spec.secrets.add(name="KEY", path="/run/secrets/KEY")
+    await create(control_plane, spec, mib=256)
+    await check(agent, "cp /bin/sh /tmp/systemd")
+    script = f"""
+    for path in {" ".join(paths)}; do mountpoint -q $path || echo $path; done
+    echo $$; cat /run/secrets/KEY
+    """
+    result = await agent.run("sb", ["/tmp/systemd", "-c", script])
+    assert result.stdout.decode() == "1\nvalue"
+
+
 async def test_programs_use_mounts_fuse_and_user_namespaces(
     agent: AgentProcess, control_plane: FakeControlPlane, image: str
 ) -> None:

@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.data.images.manifests import LAYERS_MAX
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
+from prism_contract.limits import VOLUMES_PER_SANDBOX_MAX
 from tests import needs
 from tests.rigs.agent.steps import open_files
 from tests.rigs.waiting import until
@@ -72,6 +74,16 @@ async def test_invalid_arguments_end_the_launcher(
     launcher = Launcher(SUPERVISOR, FIRST_ID)
     launcher.launch(arguments, descriptors)
     await until(launcher.has_ended)
+
+
+async def test_a_jail_takes_all_unpacked_layers_and_volumes(
+    descriptors: LaunchDescriptors, tmp_path: Path
+) -> None:
+    shares = [f"layer={tmp_path}"] * (LAYERS_MAX + VOLUMES_PER_SANDBOX_MAX)
+    launcher = Launcher(SUPERVISOR, FIRST_ID)
+    launcher.launch(["jail", *shares, "unknown=last"], descriptors)
+    await until(launcher.has_ended)
+    assert "Argument list too long" not in (tmp_path / "log").read_text()
 
 
 async def test_a_launcher_can_be_killed_before_it_has_a_program() -> None:

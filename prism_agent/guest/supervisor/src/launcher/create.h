@@ -11,7 +11,7 @@
  *   network=FD        network namespace to enter; without it the process keeps its own
  *   pid=FD            pipe that receives the host's process id of PID 1
  *   filter=FD         seccomp program; may be repeated
- *   disk=FD           mount of the sandbox's own file system (runtime/namespaces/disk.py)
+ *   disk=FD           mount of the sandbox's own file system (data/disks/disk.py)
  *   directory=PATH    instead of a disk: a host directory with the same content. It and the layers are
  *                     used with the ids that their files have
  *   tree=PATH         a part of the sandbox's root file system, "/" first; may be repeated

@@ -23,7 +23,8 @@
 
 #define LIST_MAX 1024
 #define PROGRAMS_MAX 4
-#define SHARES_MAX 64
+/* Enough for LAYERS_MAX in prism_agent/data/images/manifests.py, and for all volumes. */
+#define SHARES_MAX 256
 /* A file server keeps a descriptor open for each file that the guest has looked up. */
 #define OPEN_FILES (1024 * 1024)
 /* The launcher's descriptor numbers are below this value (wait.c). */

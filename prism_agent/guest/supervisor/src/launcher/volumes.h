@@ -1,4 +1,5 @@
-/* Mounts volumes, and files of the host that belong to devices, in the root file system of a sandbox. Other sandboxes can use them at the same time. */
+/* Mounts volumes, and files of the host that belong to devices, in the root file system of a sandbox.
+ * Other sandboxes can use them at the same time. */
 #ifndef PRISM_VOLUMES_H
 #define PRISM_VOLUMES_H
 

@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <glob.h>
+#include <poll.h>
 #include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -182,8 +183,9 @@ static void open_channel(void)
         if (glob("/dev/vport*", 0, NULL, &found) != 0 ||
             (channel_fd = open(found.gl_pathv[0], O_RDWR | O_NONBLOCK | O_CLOEXEC)) < 0)
             usleep(1000);
-    /* Reads return end of file until QEMU has reported that the other end is open. */
-    while (read(channel_fd, &(char){0}, 1) == 0)
+    /* The port is hung up until QEMU has reported that the other end is open. Do not test this with a
+     * read, because the bridge may have sent a frame already. */
+    while (poll(&(struct pollfd){channel_fd, 0, 0}, 1, 0) != 0)
         usleep(1000);
 }
 

@@ -189,8 +189,13 @@ static void take_header(struct exec *exec, const struct ring_header *told)
 static void take_status(const char *data)
 {
     static bool has_booted;
-    if (!has_booted)
+    if (!has_booted) {
         send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0);
+        /* Peers wait until now. In a saved machine, a frame before FRAME_RESUME would let the programs
+         * run too early, and the stream could take the number of the stdin of a saved exec. */
+        if (peers_fd >= 0 && !watch(peers_fd, SOURCE_NEW_PEER, 0, EPOLLIN))
+            perror("prism: accept connections of the private network");
+    }
     has_booted = true;
     if (pwrite(status_fd, data, sizeof(struct guest_status), 0) < 0)
         perror("prism: write the status of the machine");
@@ -413,7 +418,5 @@ int run_bridge(const char *descriptors)
     for (size_t i = 0; i < sizeof sources / sizeof *sources; i++)
         if (fcntl(sources[i].fd, F_SETFL, O_NONBLOCK) != 0 || !watch(sources[i].fd, sources[i].source, 0, EPOLLIN))
             return 5;
-    if (peers_fd >= 0 && !watch(peers_fd, SOURCE_NEW_PEER, 0, EPOLLIN))
-        return 5;
     serve(signal_fd);
 }

@@ -1,7 +1,6 @@
 #define _GNU_SOURCE
 #include "init.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <sched.h>
@@ -16,8 +15,8 @@
 #include <unistd.h>
 
 #include "../epoll.h"
-#include "../launcher/root.h"
 #include "../state.h"
+#include "inner_mounts.h"
 
 /* With this signal, systemd stops all services. With SIGTERM, it only executes itself again. */
 #define SYSTEMD_HALT (SIGRTMIN + 3)
@@ -48,21 +47,10 @@ bool starts_init(char **argv)
 static int mount_run(void)
 {
     mkdir("/run", 0755);
-    DIR *old = opendir("/run");
-    if (!old || mount("tmpfs", "/run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755") != 0)
+    int old = open("/run", O_PATH | O_DIRECTORY | O_CLOEXEC);
+    if (old < 0 || mount("tmpfs", "/run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755") != 0)
         return -1;
-    int new = open("/run", O_PATH | O_CLOEXEC);
-    for (struct dirent *entry; (entry = readdir(old));) {
-        struct statx status;
-        const char *name = entry->d_name;
-        if (name[0] == '.' || statx(dirfd(old), name, AT_SYMLINK_NOFOLLOW, STATX_TYPE, &status) != 0 ||
-            !(status.stx_attributes & STATX_ATTR_MOUNT_ROOT))
-            continue;
-        if ((S_ISDIR(status.stx_mode) ? mkdirat(new, name, 0755) : mknodat(new, name, S_IFREG | 0644, 0)) != 0 ||
-            attach(open_tree(dirfd(old), name, OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_RECURSIVE), new, name) != 0)
-            return -1;
-    }
-    return 0;
+    return repeat_inner_mounts(old, open("/run", O_PATH | O_CLOEXEC));
 }
 
 static int mount_console(int console)

@@ -21,6 +21,7 @@
 #include "../launcher/launch.h"
 #include "../launcher/root.h"
 #include "init.h"
+#include "inner_mounts.h"
 #include "own_disk.h"
 
 /* Memory that programs cannot take from the supervisor, its file calls and the kernel. */
@@ -118,7 +119,7 @@ static int open_in_overlay(const char *path)
 }
 
 /* overlayfs cannot be stacked on overlayfs. So container engines get directories on the sandbox's
- * disk. */
+ * disk. Volumes inside these directories stay visible. */
 static void mount_storage(const char *path)
 {
     char name[64];
@@ -126,10 +127,11 @@ static void mount_storage(const char *path)
     int covered = open_in_overlay(path), directory = covered < 0 ? -1 : open_or_make(own_disk_fd, name);
     int own = clone_opened(directory);
     close(directory);
-    if (own >= 0 && (fill_volume(own, covered, IDS_AS_THEY_ARE, -1) != 0 || attach(own, covered, "") != 0)) {
+    if (own >= 0 && (fill_volume(own, covered, IDS_AS_THEY_ARE, -1) != 0 ||
+                     move_mount(own, "", covered, "", MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH) != 0 ||
+                     repeat_inner_mounts(covered, own) != 0))
         launch_failed(path);
-        close(own);
-    }
+    close(own);
     close(covered);
 }
 

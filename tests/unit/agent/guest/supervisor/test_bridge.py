@@ -32,6 +32,7 @@ OPEN = 6
 EXEC = 9
 STDOUT = 12
 HEADER = 14
+STATUS = 15
 
 
 class Bridge:
@@ -47,7 +48,11 @@ class Bridge:
             listen(directory / "saving"),
             console,
         ]
-        command = [str(program), "supervise", "bridge", ",".join(map(str, passed)), "-", "tag"]
+        peers = socket.create_server(("127.0.0.1", 0))
+        self.peers_address: tuple[str, int] = peers.getsockname()
+        numbers = f"{peers.fileno()}:{','.join(map(str, passed))}"
+        passed.append(peers.detach())
+        command = [str(program), "supervise", "bridge", numbers, "-", "tag"]
         with (directory / "log").open("wb") as log:
             self.process = subprocess.Popen(
                 [*ISOLATED, *command],
@@ -162,6 +167,16 @@ async def test_a_stream_that_is_not_read_holds_up_nothing_else(bridge: Bridge) -
             await bridge.send(DATA, number, bytes(65_536))
         assert await bridge.receive(CLOSE) == (number, b"")
         await bridge.end()
+
+
+async def test_a_peer_waits_until_the_guest_has_booted_or_resumed(bridge: Bridge) -> None:
+    """An earlier frame would thaw the programs of a saved machine before it has a new seed."""
+    with socket.create_connection(bridge.peers_address), open_stream(bridge.directory) as stream:
+        stream.send(bytes(4))
+        assert await bridge.receive(OPEN) == (0, bytes(4))
+        await bridge.send(STATUS, 0, bytes(24))
+        _, purpose = await bridge.receive(OPEN)
+    assert int.from_bytes(purpose[:2], "little") == bridge.peers_address[1]
 
 
 async def test_random_frames_do_no_harm_and_one_that_is_too_large_ends_the_machine(
