@@ -230,13 +230,24 @@ def store_default_api(addresses: tuple[str, ...]) -> None:
     Raises:
         ClientError: The file cannot be read or written.
     """
-    settings = _read_context_file() | {"api": ",".join(addresses)}
+    from prism_client.compat import tomllib
+
+    api = ",".join(addresses)
+    settings = _read_context_file() | {"api": api}
     path = _context_path()
+    # All settings of Prism are texts or lists of texts, which JSON and TOML write in the same way.
+    try:
+        text = "".join(
+            f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items()
+        )
+        is_complete = tomllib.loads(text) == settings
+    except (TypeError, tomllib.TOMLDecodeError):
+        is_complete = False
+    if not is_complete:
+        raise ClientError(f'{path}: has unknown settings; write api = "{api}" at its top yourself')
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # All settings are texts or lists of texts, which JSON and TOML write in the same way.
-        lines = (f"{json.dumps(key)[1:-1]} = {json.dumps(settings[key])}\n" for key in settings)
-        path.write_text("".join(lines), encoding="utf-8")
+        path.write_text(text, encoding="utf-8")
     except OSError as error:
         raise ClientError(f"{path}: {error.strerror}") from None
 

@@ -71,8 +71,20 @@ def find_renewal(addresses: Iterable[str]) -> Renewal | None:
         return None
 
 
+def find_addresses(renewal: Renewal) -> list[str]:
+    """Return all addresses for which a renewal is stored.
+
+    Raises:
+        ClientError: The file cannot be read.
+    """
+    stored = (key.removeprefix(_RENEWAL) for key in _read() if key.startswith(_RENEWAL))
+    return [address for address in stored if find_renewal([address]) == renewal]
+
+
 def store_token(addresses: Iterable[str], token: str, renewal: Renewal | None = None) -> None:
-    """Store a token for the addresses of a cluster; an empty token removes them.
+    """Store a token for the addresses of a cluster.
+
+    An empty token removes their tokens, also from all other addresses that have the same token.
 
     Args:
         addresses: The addresses.
@@ -87,6 +99,9 @@ def store_token(addresses: Iterable[str], token: str, renewal: Renewal | None = 
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with _locked(path.parent):
             credentials = _read()
+            if not token:
+                removed = {credentials.get(address) for address in addresses}
+                addresses = [key for key, stored in credentials.items() if stored in removed]
             for address in addresses:
                 credentials.pop(address, None)
                 credentials.pop(_RENEWAL + address, None)

@@ -160,7 +160,7 @@ def explain(
     """
     error = to_typed(from_rpc_error(rpc_error))
     error.add_note(f"server: {address}")
-    if any(part in error.message for part in _NOT_GRPC):
+    if not error.status.details and any(part in error.message for part in _NOT_GRPC):
         error.add_note(f"gRPC: {error.message}")
         error.message = f"{address} answers, but is not a Prism API"
         error.reason = NOT_AN_API

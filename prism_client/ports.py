@@ -31,7 +31,10 @@ def make_url(gateway: str, sandbox: pb.Sandbox, port: int, ticket: str = "") -> 
     Raises:
         InvalidArgumentError: The URL of the gateway is invalid.
     """
-    parts = urlsplit(gateway)
+    try:
+        parts = urlsplit(gateway)
+    except ValueError:
+        parts = urlsplit("")  # refused below
     path = parts.path.rstrip("/")
     if parts.scheme not in ("http", "https") or not parts.hostname or path not in ("", "/ports"):
         raise InvalidArgumentError(
@@ -68,7 +71,9 @@ def public_labels(ports: Iterable[int]) -> dict[str, str]:
 def public_ports(labels: Mapping[str, str]) -> frozenset[int]:
     """Return the ports that everybody may reach."""
     names = (
-        key.removeprefix(PUBLIC_PORT_LABEL) for key in labels if key.startswith(PUBLIC_PORT_LABEL)
+        key.removeprefix(PUBLIC_PORT_LABEL)
+        for key, value in labels.items()
+        if key.startswith(PUBLIC_PORT_LABEL) and value == "true"
     )
     return frozenset(parse_integer(name) for name in names if is_integer(name))
 

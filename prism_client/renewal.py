@@ -7,6 +7,7 @@ from typing import Final
 from prism_client.config import ClientConfig
 from prism_client.credentials import (
     Renewal,
+    find_addresses,
     find_renewal,
     find_token,
     renewal_lock,
@@ -54,4 +55,5 @@ def _renew(config: ClientConfig, known: Renewal) -> None:
     renewal = Renewal(
         response.token.expire_time.seconds, response.refresh_token, response.token.project
     )
-    store_token(config.addresses, response.secret, renewal)
+    # The login can have more addresses than this command. None may keep the used refresh token.
+    store_token(find_addresses(known), response.secret, renewal)

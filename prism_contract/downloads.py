@@ -15,13 +15,17 @@ RECORDINGS: Final = "localhost/prism/recordings/"
 _VERSION: Final = re.compile(rf"{RECORDINGS}([-a-z0-9]{{1,63}}):([0-9]{{1,15}})-[0-9a-f]{{8}}")
 
 
-class Mode(enum.StrEnum):
+class Mode(str, enum.Enum):
     """Where the responses to the HTTP requests of a sandbox come from."""
 
     DIRECT = "direct"
     CACHE = "cache"
     RECORD = "record"
     REPLAY = "replay"
+
+    def __str__(self) -> str:
+        # As in `enum.StrEnum`, which Python 3.10 lacks.
+        return str(self.value)
 
 
 class Downloads(NamedTuple):

@@ -3,6 +3,7 @@
 import functools
 import re
 import secrets
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from prism_contract.errors import InvalidArgumentError
@@ -74,7 +75,10 @@ class ImageName(NamedTuple):
             return str(self)
         name = self._in_registry.removeprefix("library/")
         # Without `library/`, a name such as localhost/x would be read as a registry.
-        return name if parse_image(name) == self else str(self)
+        with suppress(InvalidArgumentError):
+            if parse_image(name) == self:
+                return name
+        return str(self)
 
     @property
     def _in_registry(self) -> str:
@@ -191,7 +195,7 @@ def fork_name(sandbox: str) -> str:
 
 
 def forked_from(reference: str) -> str:
-    """Return the name of the original sandbox if `reference` is a fork's snapshot, else empty."""
+    """Return the original's name (at most 40 characters) for a fork's snapshot, else empty."""
     match = _FORK_NAME.fullmatch(reference)
     return match[1] if match else ""
 

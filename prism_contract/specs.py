@@ -21,8 +21,8 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
 
     Args:
         original: The spec of the original.
-        changes: The overrides. Environment variables, labels, limits, volumes and secrets are
-            merged with the original's.
+        changes: The overrides. Environment variables, labels, limits, volumes, mounts and secrets
+            are merged with the original's.
     """
     reset(original := copy.copy(original), changes.reset)
     spec = copy.copy(original)
@@ -41,10 +41,9 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
         # A duration or a list of rules replaces the old value as a whole.
         if isinstance(value, Message) and field.name != "limits":
             spec.ClearField(field.name)  # type: ignore[arg-type]
-    paths = {mount.path for mount in changes.volumes}
+    paths = {mount.path for mount in changes.volumes} | {mount.path for mount in changes.mounts}
     spec.ClearField("volumes")
     spec.volumes.extend(mount for mount in original.volumes if mount.path not in paths)
-    paths |= {mount.path for mount in changes.mounts}
     spec.ClearField("mounts")
     spec.mounts.extend(mount for mount in original.mounts if mount.path not in paths)
     targets = {use.path or use.env for use in changes.secrets}

@@ -47,7 +47,12 @@ class EventLoop:
 
     def _run_loop(self) -> None:
         try:
-            self._loop.run_forever()
+            while True:
+                # A callback can raise these, and asyncio then leaves the loop. The caller gets them
+                # from its task, and still needs the loop to clean up.
+                with suppress(SystemExit, KeyboardInterrupt):
+                    self._loop.run_forever()
+                    return
         finally:
             self.has_ended = True
 

@@ -87,7 +87,8 @@ def to_status(error: errors.PrismError) -> status_pb2.Status:
     if isinstance(error, RemoteError):
         sent = error.status
         return status_pb2.Status(code=sent.code, message=error.message, details=sent.details)
-    message = error.message
+    # A file name that is not UTF-8 contains surrogates, which protobuf refuses.
+    message = error.message.encode(errors="backslashreplace").decode()
     if len(message) > _MESSAGE_LENGTH_MAX:
         message = message[:_MESSAGE_LENGTH_MAX] + "…"
     status = status_pb2.Status(code=code_of(error).value[0], message=message)

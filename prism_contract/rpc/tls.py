@@ -127,18 +127,20 @@ class Identity:
         self._version = _version(files)
         self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
         self._regions = b""
+        #: Why the last read has failed; empty if it has succeeded.
+        self._problem = ""
         self._certificate = _load(role, files, b"")
 
     def current(self) -> Certificate:
         """Return the certificate. If the files have changed, read them again first.
 
         If the new files are not valid, for example because only some of them have been replaced,
-        the previous certificate remains in use.
+        the previous certificate remains in use, and the next check reads them again.
         """
         if time.monotonic() >= self._next_check_s and self._lock.acquire(blocking=False):
             try:
                 self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
-                if _version(self.files) != self._version and self._read():
+                if (self._problem or _version(self.files) != self._version) and self._read():
                     logger.info("using the new certificate in %s", self.files.certificate)
             finally:
                 self._lock.release()
@@ -160,8 +162,11 @@ class Identity:
         try:
             self._certificate = _load(self._role, self.files, self._regions)
         except StartupError as error:
-            logger.warning("the previous certificate remains in use: %s", error.message)
+            if error.message != self._problem:
+                logger.warning("the previous certificate remains in use: %s", error.message)
+            self._problem = error.message
             return False
+        self._problem = ""
         return True
 
 

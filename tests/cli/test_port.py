@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.ports import WAKE
+from prism_client.ports import WAKE, make_url, public_labels, public_ports
 from prism_contract import errors
 from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.prism import FakePrism
@@ -114,3 +114,13 @@ def test_a_port_that_does_not_work_comes_with_the_next_step(inline: Run, fake: P
             result = inline("sandbox", *line.split(), "--request-timeout", "30", status=status)
             assert bool(result.stderr) == bool(message), line
             assert message in result.stderr.decode()
+
+
+def test_a_port_is_public_only_if_its_label_says_true() -> None:
+    labels = public_labels([80]) | dict.fromkeys(public_labels([81]), "false")
+    assert public_ports(labels) == {80}
+
+
+def test_gateway_url_with_an_open_bracket_is_an_invalid_argument() -> None:
+    with pytest.raises(errors.InvalidArgumentError, match="not the URL of a gateway"):
+        make_url("http://[::1", pb.Sandbox(), 80)

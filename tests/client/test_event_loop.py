@@ -72,3 +72,16 @@ def test_the_thread_of_the_loop_never_waits_for_the_loop() -> None:
             event_loop.run(_Answer())
 
     event_loop.current().submit(in_loop()).result(60)
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
+def test_the_loop_can_clean_up_after_a_callback_has_ended_the_program(
+    kind: type[BaseException],
+) -> None:
+    async def call_back() -> None:
+        raise kind
+
+    loop = event_loop.current()
+    with pytest.raises(kind):
+        loop.run(call_back())
+    assert loop.submit(asyncio.sleep(0, 42)).result(10) == 42

@@ -2,15 +2,16 @@
 
 import pickle
 
+import grpc.aio
 import pytest
 
 from prism_client import CopyError, ExecTimeoutError, Result
 from prism_client.aio.copying import CopyResult
 from prism_client.errors import ClientError
-from prism_client.failures import Backoff, retry_delay_s, to_typed
+from prism_client.failures import Backoff, explain, retry_delay_s, to_typed
 from prism_contract import errors
 from prism_contract.errors import DiskFullError
-from prism_contract.rpc.status import RemoteError, to_status
+from prism_contract.rpc.status import DETAILS_KEY, RemoteError, to_status
 
 
 @pytest.mark.parametrize("delay_s", [5.0, None])
@@ -51,3 +52,10 @@ def test_an_error_keeps_its_fields_in_a_wrapper_like_that_of_ray() -> None:
     assert wrapper.reason == "SANDBOX_LOST"
     assert wrapper.retry is None
     assert wrapper.cause.cause == "X"
+
+
+def test_an_error_of_prism_that_quotes_a_message_of_grpc_keeps_its_reason() -> None:
+    status = to_status(errors.NotFoundError("no file '/logs/http1.x server'"))
+    details = grpc.aio.Metadata((DETAILS_KEY, status.SerializeToString()))
+    error = grpc.aio.AioRpcError(grpc.StatusCode.NOT_FOUND, grpc.aio.Metadata(), details)
+    assert explain(error, "node:8008", 1.0, uses_tls=False).reason == "NOT_FOUND"

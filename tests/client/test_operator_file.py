@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from prism_client.config import load_config
+from prism_client.config import load_config, store_default_api
+from prism_client.errors import ClientError
 from prism_contract.operator_file import OperatorLogin, links_directory
 
 PLAIN = "prism_secret"
@@ -41,3 +42,20 @@ def test_which_addresses_get_the_token(
     (links_directory() / "node").write_bytes(login.encode())
     config = load_config(api)
     assert (list(config.addresses) if config.token else []) == gets_it
+
+
+def test_storing_the_address_never_damages_the_context_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.delenv("PRISM_TLS_CA", raising=False)
+    file = tmp_path / "prism" / "context.toml"
+    file.parent.mkdir()
+    file.write_text('tls-ca = "/\U0001f511.pem"\n', encoding="utf-8")
+    store_default_api(("node:8008",))
+    assert load_config().tls_ca == "/\U0001f511.pem"
+    table = '[old]\napi = "old:8008"\n'
+    file.write_text(table)
+    with pytest.raises(ClientError, match='write api = "node:8008"'):
+        store_default_api(("node:8008",))
+    assert file.read_text() == table

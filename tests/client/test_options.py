@@ -181,3 +181,9 @@ async def test_the_error_for_a_secret_of_a_wrong_type_does_not_show_the_secret()
 def test_the_error_names_the_option_that_was_given(name: str, value: float) -> None:
     with pytest.raises(InvalidArgumentError, match=f"^{name}: "):
         options.make_request("host", {name: value})
+
+
+def test_a_mount_of_a_copy_replaces_the_volume_at_its_path() -> None:
+    original = pb.SandboxSpec(volumes=[{"name": "data", "path": "/data"}])
+    changes = pb.SandboxSpec(mounts=[{"image": "data:v1", "path": "/data"}])
+    assert inherit(original, changes) == changes

@@ -10,7 +10,7 @@ import pytest
 from prism.access.v1 import login_pb2 as pb
 
 from prism_client.config import ClientConfig
-from prism_client.credentials import Renewal, store_token
+from prism_client.credentials import Renewal, find_renewal, find_token, store_token
 from prism_client.renewal import renew_token
 from tests.rigs.fakes.prism import FakePrism
 
@@ -45,3 +45,18 @@ def test_two_processes_never_send_the_same_refresh_token(
         assert second.result(30).token == expected
     assert renew_token(config).token == "new"
     assert [each.refresh_token for each in fake.requests("FinishLogin")] == ["first"]
+
+
+def test_renewal_changes_all_addresses_of_the_login_and_no_others(
+    fake: FakePrism, config: ClientConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    response = pb.FinishLoginResponse(secret="new", refresh_token="second")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(fake, "FinishLogin", lambda _: response, raising=False)
+    store_token((*config.addresses, "same:8008"), "old", Renewal(0, "first", ""))
+    store_token(["127.0.0.1:1"], "permanent")
+    config = replace(config, token="old", addresses=(*config.addresses, "127.0.0.1:1"))
+    assert renew_token(config).token == "new"
+    assert find_token(["same:8008"]) == "new"
+    assert find_renewal(["same:8008"]) == Renewal(0, "second", "")
+    assert find_token(["127.0.0.1:1"]) == "permanent"

@@ -24,6 +24,7 @@ DIGEST = "sha256:" + "0f" * 32
         ("[::1]:5000/a", "[::1]:5000/a:latest", "[::1]:5000/a:latest"),
         (f"app:v1@{DIGEST}", f"docker.io/library/app@{DIGEST}", f"app@{DIGEST}"),
         ("Team/app", "Team/app:latest", "Team/app:latest"),
+        ("docker.io/a.b_c/d", "docker.io/a.b_c/d:latest", "docker.io/a.b_c/d:latest"),
         ("docker.io/a.b/c", "docker.io/a.b/c:latest", "docker.io/a.b/c:latest"),
     ],
 )

@@ -50,3 +50,7 @@ def test_broken_connection_is_unavailable(code: grpc.StatusCode, message: str) -
     damaged = grpc.aio.Metadata((status.DETAILS_KEY, b"\xff\xff\xff"))
     error = grpc.aio.AioRpcError(code, grpc.aio.Metadata(), damaged, message)
     assert status.from_rpc_error(error).reason == "UNAVAILABLE"
+
+
+def test_message_with_a_file_name_that_is_not_utf_8_is_sent() -> None:
+    assert status.to_status(errors.NotFoundError("no a\udcff")).message == r"no a\udcff"

@@ -1,5 +1,6 @@
 """Mutual TLS: permissions by certificate, and errors in the settings at startup."""
 
+import errno
 import shutil
 import time
 from collections.abc import AsyncIterator
@@ -213,3 +214,22 @@ def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: 
         assert not tls.is_enabled()
     with pytest.raises(InvalidArgumentError, match=r"^--tls-key is missing"):
         tls.certificate_files("a", "", "")
+
+
+def test_new_files_are_read_again_after_a_temporary_error(
+    made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(_: Path) -> bytes:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(tls, "_CHECK_INTERVAL_S", 0.0)
+    shutil.copytree(made, tmp_path, dirs_exist_ok=True)
+    identity = tls.Identity(PeerRole.AGENT, certificates.files(tmp_path, "agent"))
+    old = identity.current()
+    (tmp_path / "agent.pem").write_bytes(old.certificate + b"\n")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", fail)
+        assert identity.current() is old
+        assert identity.current() is old
+    assert caplog.text.count("the previous certificate remains in use") == 1
+    assert identity.current() is not old
