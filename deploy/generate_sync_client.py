@@ -284,7 +284,7 @@ def main() -> int:
         if "--check" not in sys.argv:
             path.write_text(code)
         elif not path.exists() or path.read_text() != code:
-            print(f"{path.relative_to(ROOT)} is out of date: make proto", file=sys.stderr)
+            print(f"{path.relative_to(ROOT)} is out of date: make sync", file=sys.stderr)
             is_old = True
     return int(is_old)
 

@@ -10,6 +10,8 @@
 # With a cross-compiler in CC, the package is for its processor.
 set -eu
 cd "$(dirname "$0")/../.."
+# The package keeps the modes of the files that pip writes, and all users must be able to read them.
+umask 022
 
 # Debian 12, Ubuntu 24.04, Debian 13.
 versions=${PYTHON_VERSIONS:-3.11 3.12 3.13}

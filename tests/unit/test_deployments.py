@@ -1,6 +1,7 @@
 """The files in deploy/ for containers and Kubernetes use flags and variables that exist."""
 
 import re
+from pathlib import Path
 
 import click
 import kubernetes_validate
@@ -11,6 +12,7 @@ from prism_agent.main import command as agent
 from prism_control.main import command as control
 from prism_gateway.main import command as gateway
 from tests.rigs.helm import CHART, DEPLOY, render, run_helm
+from tests.rigs.programs import ProgramError
 
 DAEMONS = {"prismd": control, "prism-agent": agent, "prism-gateway": gateway}
 TEMPLATES = {"prismd": "control.yaml", "prism-agent": "agent.yaml", "prism-gateway": "gateway.yaml"}
@@ -105,3 +107,46 @@ def test_kubernetes_accepts_the_objects_of_the_chart(settings: list[str]) -> Non
     for each in objects:
         if not each["apiVersion"].startswith("cert-manager.io/"):
             kubernetes_validate.validate(each, kubernetes_validate.latest_version(), strict=True)
+
+
+def test_gateways_may_call_agents_directly() -> None:
+    policies = {it["metadata"]["name"]: it for it in render() if it["kind"] == "NetworkPolicy"}
+    gateways = {"podSelector": policies["prism-gateway"]["spec"]["podSelector"]}
+    rules = policies["prism-agent"]["spec"]["ingress"]
+    ports = {port["port"] for rule in rules if gateways in rule["from"] for port in rule["ports"]}
+    assert ports == {7117, 7118}
+
+
+def test_numbers_and_lists_in_a_file_of_values_become_valid_flags(tmp_path: Path) -> None:
+    flags = {"memory": 2**33, "cpu": 0.5, "label": ["a=b", "c=d"], "egress": False, "zram": None}
+    values = tmp_path / "values.yaml"
+    values.write_text(yaml.safe_dump({"agent": {"flags": flags}, "image": {"tag": 20260817}}))
+    [agents] = (each for each in render(f"--values={values}") if each["kind"] == "DaemonSet")
+    [container] = agents["spec"]["template"]["spec"]["containers"]
+    expected = ["--cpu=0.5", "--egress=false", "--label=a=b", "--label=c=d", "--memory=8589934592"]
+    assert container["args"][-5:] == expected
+    assert container["image"].endswith(":20260817")
+
+
+def test_chart_refuses_founders_that_would_never_start() -> None:
+    with pytest.raises(ProgramError, match=r"control\.founders"):
+        render("--set=control.replicas=1")
+
+
+@pytest.mark.parametrize("name", ["prismd", "prism-gateway"])
+def test_systemd_lets_workers_limit_their_files_with_landlock(name: str) -> None:
+    """Otherwise they take Landlock for missing, and can read the files of their daemon."""
+    unit = (DEPLOY / "systemd" / f"{name}.service").read_text()
+    allowed = " ".join(re.findall(r"^SystemCallFilter=([^~].*)", unit, re.MULTILINE)).split()
+    needed = {"landlock_create_ruleset", "landlock_add_rule", "landlock_restrict_self"}
+    assert needed <= set(allowed)
+
+
+def test_responses_of_a_sandbox_cannot_make_nginx_stop_using_a_gateway() -> None:
+    text = (DEPLOY / "nginx.conf").read_text()
+    assert re.findall(r"server gateway\d:8080 (.*);", text) == ["max_fails=0"] * 2
+
+
+def test_load_balancers_replace_the_address_that_a_client_claims() -> None:
+    assert "proxy_set_header X-Forwarded-For $remote_addr;" in (DEPLOY / "nginx.conf").read_text()
+    assert "set-header X-Forwarded-For %[src]" in (DEPLOY / "haproxy.cfg").read_text()

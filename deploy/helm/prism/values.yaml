@@ -15,7 +15,7 @@ tls:
 # Control nodes: they store the state of the cluster, and decide where sandboxes run.
 control:
   replicas: 3 # an odd number
-  # How many pods form the cluster at the first start. Later pods join it.
+  # How many pods form the cluster at the first start: at most `replicas`. Later pods join it.
   founders: 3
   storage:
     size: 10Gi
@@ -50,7 +50,7 @@ agent:
   # Name of a secret whose keys become environment variables of the agents, such as the credentials for the flag
   # `object-store`: docs/operations/storage.md#an-object-store. If the store has a private address, see `blocked` below.
   environmentSecret: ""
-  flags: {} # more flags of prism-agent, such as egress: true
+  flags: {} # more flags of prism-agent, such as egress: true. A list repeats a flag: label: [a=b, c=d]
 
 # Agents that the cluster starts as pods when sandboxes wait, and stops afterwards. Each entry is a kind of them,
 # with its own nodeSelector, tolerations, resources and flags. Others are those of `agent`. If you remove an entry,

@@ -55,15 +55,24 @@ tolerations: {{ toYaml . | nindent 2 }}
 {{/* Settings of the container of a daemon: (list $ "control" .Values.control). */}}
 {{- define "prism.container" -}}
 {{- $image := (index . 0).Values.image -}}
-image: "{{ $image.repository }}:{{ $image.tag | default (index . 0).Chart.AppVersion }}"
+image: "{{ $image.repository }}:{{ $image.tag | default (index . 0).Chart.AppVersion | include "prism.text" }}"
 imagePullPolicy: {{ $image.pullPolicy }}
 resources: {{ toYaml (index . 2).resources | nindent 2 }}
 {{- end }}
 
-{{/* The flags in the values of a component, as arguments. */}}
+{{/* A value as text. Helm reads numbers in files as floats, and would write 1000000 as 1e+06. */}}
+{{- define "prism.text" -}}
+{{ kindIs "float64" . | ternary (toJson .) (toString .) }}
+{{- end }}
+
+{{/* The flags in the values of a component, as arguments. A list repeats a flag, and null omits it. */}}
 {{- define "prism.flags" -}}
 {{- range $flag, $value := .flags }}
-- {{ printf "--%s=%v" $flag $value | quote }}
+{{- if not (kindIs "invalid" $value) }}
+{{- range kindIs "slice" $value | ternary $value (list $value) }}
+- {{ printf "--%s=%s" $flag (include "prism.text" .) | quote }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 

@@ -2,6 +2,9 @@
 {{- $component := list $ "control" .Values.control }}
 {{- $founders := int .Values.control.founders }}
 {{- $replicas := int .Values.control.replicas }}
+{{- if and $replicas (gt $founders $replicas) }}
+{{- fail (printf "the cluster would wait forever for %d pods: set control.founders to %d, like control.replicas" $founders $replicas) }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:

@@ -49,6 +49,8 @@ spec:
             matchLabels: {{ include "prism.selector" (list $ "agent") | nindent 14 }}
         # Gateways and clients send commands and files straight to agents.
         - podSelector:
+            matchLabels: {{ include "prism.selector" (list $ "gateway") | nindent 14 }}
+        - podSelector:
             matchLabels: {prism-client: "true"}
         {{- with .clients }}
         {{- toYaml . | nindent 8 }}
