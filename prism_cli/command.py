@@ -36,6 +36,7 @@ _NAME: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+)")
 #: For each parameter, the pattern that finds NAME or REGION/NAME in its value.
 _REFERENCES: Final = {
     "name": _NAME,
+    "name_option": _NAME,
     "names": _NAME,
     "sources": _REMOTE_PATH,
     "destination": _REMOTE_PATH,
@@ -86,7 +87,7 @@ def command(
             options = {key: given.pop(key) for key in list(given) if key.startswith("global_")}
             settings = merge_settings(context.obj, options)
             if function.__module__.startswith(_SANDBOX_MODULES):
-                settings = _enter_region(settings, given)
+                settings = enter_region(settings, given)
             if takes:
                 given["argv"] = context.meta[_ARGV]
             failure_status = EXIT_PRISM_FAILED if name in STATUS_COMMANDS else None
@@ -150,7 +151,7 @@ def takes_options(
     return define
 
 
-def _enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
+def enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
     """Strip REGION/ from the sandbox names in `given`, and return the settings for the region."""
     regions = set[str | None]()
 

@@ -283,11 +283,11 @@ def _find_own_node(settings: Settings) -> node_pb2.Node | None:
 
 
 def _is_own_host(host: str) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        try:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind((host, 0))
-        except OSError:
-            return False
+    except OSError:
+        return False
     return True
 
 
@@ -374,7 +374,7 @@ def _run(
     except subprocess.TimeoutExpired:
         return subprocess.CompletedProcess(argv, 1, "", f"no answer within {timeout_s:g} s")
     except OSError as error:
-        return subprocess.CompletedProcess(argv, 1, "", error.strerror or str(error))
+        return subprocess.CompletedProcess(argv, 1, "", f"{argv[0]}: {error.strerror or error}")
 
 
 def _json_object(line: str) -> dict[str, Any] | None:

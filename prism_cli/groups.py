@@ -98,7 +98,7 @@ class CommandGroup(click.Group):
         """Parse the arguments. If they do not begin with a command, insert the default command."""
         if self.default and args and args[0] not in (*self._entries, *ctx.help_option_names):
             args = [self.default, *args]
-        elif not args and not self.no_args_is_help:
+        elif not args and not self.no_args_is_help and not ctx.resilient_parsing:
             args = [self.default]
         return super().parse_args(ctx, args)
 

@@ -42,7 +42,11 @@ def create(
     ],
     file: Annotated[
         Path | None,
-        typer.Option("--file", "-f", help="Take the value from this file, without any change."),
+        typer.Option(
+            "--file",
+            "-f",
+            help="Take the value from this file. Its last newline is removed only with --host.",
+        ),
     ] = None,
     hosts: Annotated[
         list[str] | None,
@@ -101,7 +105,8 @@ def _read(file: Path | None) -> str:
             raise typer.BadParameter("the value is too long", param_hint=source)
         return data.decode() if file else data.decode().removesuffix("\n").removesuffix("\r")
     except OSError as error:
-        raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'--file'") from None
+        reason = f"{file}: {error.strerror}" if file else str(error.strerror)
+        raise typer.BadParameter(reason, param_hint=source) from None
     except UnicodeDecodeError:
         raise typer.BadParameter(
             "the value is not text in UTF-8: encode it, for example with base64",

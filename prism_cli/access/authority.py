@@ -55,7 +55,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     names = [role.certified_name, *(f"{node}.{role.certified_name}" for node in nodes)]
     alternative_names = [*map(x509.DNSName, names), *map(_host, hosts)]
     try:
-        authority = certificates.read_pair(
+        authority = certificates.read_authority(
             (directory / KEY).read_bytes(), (directory / CERTIFICATE).read_bytes()
         )
     except FileNotFoundError as error:

@@ -70,6 +70,7 @@ def login(
     The token is stored in ~/.config/prism/credentials.json, for the addresses in --api, PRISM_API
     or the context file. It is not sent to other addresses.
     """
+    fingerprint = fingerprint.lower()
     if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidArgumentError("--fingerprint: must be 32 hexadecimal digits")
     if way is None and not sys.stdin.isatty():

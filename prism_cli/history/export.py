@@ -13,7 +13,7 @@ from typing import Annotated, Final, NamedTuple
 import typer
 from prism.history.v1 import history_pb2 as pb
 
-from prism_cli.command import command
+from prism_cli.command import command, enter_region
 from prism_cli.files import errors_of
 from prism_cli.history.search import Changed, Filter, Limit, OrderBy, Search
 from prism_cli.history.tables import EPISODES, STEPS, TABLES, JsonTable, ParquetTable, row_of
@@ -104,8 +104,10 @@ def export(
         raise typer.BadParameter(
             "give either names of sandboxes, or options such as --label; a directory needs --format"
         )
+    given = {"names": names}
+    settings = enter_region(settings, given)
     with Client(settings.client_config()) as client:
-        reader = _Reader(client.connection, names, search, limit)
+        reader = _Reader(client.connection, given["names"], search, limit)
         with closing(reader.pages()) as pages:
             if directory is None:
                 _write_lines(pages)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from cryptography import x509
 
 from prism_cli.app import app
 from prism_contract.rpc import tls
@@ -54,3 +55,21 @@ def test_no_certificate_gets_another_role(tmp_path: Path, monkeypatch: pytest.Mo
         assert refused.exit_code == 2, line
         assert message in refused.stderr, line
     assert len(list(Path("certificates").iterdir())) == 2
+
+
+def test_a_certificate_names_the_authority_of_the_key_that_signs_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    old = Path(cert("init", "old")).read_bytes()
+    trusted = Path(cert("init"))
+    new = trusted.read_bytes()
+    # While an authority is replaced, ca.pem has both.
+    trusted.write_bytes(old + new)
+    issued = x509.load_pem_x509_certificate(Path(cert("issue", "control")).read_bytes())
+    issued.verify_directly_issued_by(x509.load_pem_x509_certificate(new))
+
+    trusted.write_bytes(old)
+    refused = CliRunner().invoke(app, ["cert", "issue", "control"])
+    assert refused.exit_code == 2
+    assert "the authority cannot be read" in refused.stderr

@@ -144,3 +144,9 @@ def test_a_warning_of_an_earlier_page_is_printed_once(
     unread = inline("history", "web", "2", status=1).stderr
     assert b"no answer" in unread
     assert b"it is lost" not in unread
+
+
+def test_an_export_takes_names_with_a_region(inline: Run, fake: FakePrism) -> None:
+    fake.steps = [command(0, "make")]
+    assert json.loads(inline("history", "export", "west/web").stdout)["sandbox_id"] == "sb-web"
+    assert b"same region" in inline("history", "export", "west/a", "east/b", status=2).stderr

@@ -9,6 +9,9 @@ from prism.access.v1 import login_pb2 as pb
 
 from prism_cli.access.provider import log_in_with_browser
 from prism_cli.terminal.errors import CliError
+from prism_client.credentials import Renewal, find_renewal, find_token, store_token
+from tests.cli.runners import Run
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.mark.parametrize(
@@ -32,3 +35,14 @@ def test_the_callback_listens_on_the_loopback_address_of_its_uri(
     with pytest.raises(CliError) as raised:
         log_in_with_browser(Mock(), pb.LoginProvider(loopback_uri=f"http://{host}:18000/"), "")
     assert f"{host}:18000" in raised.value.message
+
+
+def test_a_logout_removes_the_token_for_all_addresses_of_its_login(
+    inline: Run, fake: FakePrism
+) -> None:
+    store_token([fake.address, "node2:8008"], "prism_a", Renewal(2**40, "refresh", ""))
+    store_token(["other:8008"], "prism_b")
+    inline("logout")
+    assert find_token([fake.address, "node2:8008"]) == ""
+    assert find_renewal(["node2:8008"]) is None
+    assert find_token(["other:8008"]) == "prism_b"

@@ -60,6 +60,7 @@ def test_only_the_needed_modules_are_loaded(
         ("--api = 127.0.0.1 : PORT rm w", "web"),  # as Bash splits it
         ("cp web : s", "src/a.py\nsrc/b.py"),
         ("sandbox sn", "snapshot"),
+        ("bench ep", "episodes"),
         ("--api 127.0.0.1:1 sandbox info w", ""),
         ("--project ev", "evals"),
     ],
@@ -140,3 +141,8 @@ def test_a_sandbox_cannot_inject_commands_into_completion_or_prolong_it(fake: Fa
 def test_realtime_signals_have_the_names_of_kill() -> None:
     numbers = {"RTMIN": 34, "RTMIN+3": 37, "SIGRTMAX": 64, "rtmax-2": 62, "RTMAX-55": None}
     assert {name: find_signal(name) for name in numbers} == numbers
+
+
+def test_the_option_name_takes_a_region_like_the_argument(inline: Run, fake: FakePrism) -> None:
+    inline("create", "--name", "west/web")
+    assert [each.name for each in fake.requests("CreateSandbox")] == ["web"]
