@@ -49,7 +49,7 @@ def setup(
         "--region": settings.region,
         "--request-timeout": None
         if settings.request_timeout is None
-        else f"{settings.request_timeout:g}",
+        else f"{settings.request_timeout:.15g}",
     }
     config = client_config.write_config(
         [f"{name}={value}" for name, value in options.items() if value is not None]

@@ -1,5 +1,7 @@
 """Reads and writes files of the sandbox for SFTP requests, which have offsets."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import asyncssh
@@ -32,6 +34,8 @@ class FileWriter:
         self._calls = calls
         self.path = path
         self.mode = mode
+        #: Whether the existing file keeps its mode. Only its owner could set the mode again.
+        self.keeps_mode = False
         #: Modification time in seconds since 1970; None means the time of `close`.
         self.modified_s: int | None = None
         #: The user id and the group id of the owner. If None, the session's user owns the file.
@@ -44,7 +48,7 @@ class FileWriter:
         #: Whether there is something to commit. A needless commit would undo the writes of others.
         self.is_changed = True
         self._is_aborted = False
-        #: Why a chunk was lost. Clients send more data before they see the error.
+        #: Why a write has failed. Clients send more data before they see the error.
         self._failure: str | None = None
         self._old_size = old_size
         self._buffer = bytearray()
@@ -76,8 +80,9 @@ class FileWriter:
                 f"{self.path}: files in a sandbox can only be written from the beginning to the end"
             )
         self.is_changed = True
-        await self._fill(offset)
-        await self._append(data)
+        with self._remember_failure():
+            await self._fill(offset)
+            await self._append(data)
 
     async def truncate(self, size: int) -> None:
         """Set the size of the file.
@@ -89,14 +94,16 @@ class FileWriter:
             raise asyncssh.SFTPOpUnsupported(f"{self.path}: written data cannot be cut off")
         self._old_size = min(self._old_size, size)
         if size > self.size and not self._is_aborted:
-            await self._fill(size)
+            with self._remember_failure():
+                await self._fill(size)
 
     async def close(self) -> None:
         """Complete the file, which replaces an existing one. A later write opens it again."""
         if self._is_aborted or not self.is_changed:
             return
-        await self._fill(self.size)
-        await self._send(is_last=True)
+        with self._remember_failure():
+            await self._fill(self.size)
+            await self._send(is_last=True)
         assert self._stream is not None  # noqa: S101
         with as_sftp_errors():
             info = await self._stream.finish()
@@ -116,6 +123,17 @@ class FileWriter:
         self._is_aborted = True
         if self._stream is not None:
             self._stream.cancel()
+
+    @contextmanager
+    def _remember_failure(self) -> Iterator[None]:
+        """Repeat an error of the block in all later blocks, so that the file gets no gap."""
+        if self._failure is not None:
+            raise asyncssh.SFTPFailure(self._failure)
+        try:
+            yield
+        except asyncssh.SFTPError as error:
+            self._failure = error.reason
+            raise
 
     async def _fill(self, offset: int) -> None:
         """Copy the old file up to an offset, and pad with zeros beyond its end."""
@@ -143,20 +161,14 @@ class FileWriter:
         if self._stream is None:
             request.MergeFrom(pb.WriteFileRequest(**self._calls.target, path=self.path))
         if is_last:  # clients set the attributes after they have sent the data
-            request.mode = self.mode or MODE_MIN
+            request.mode = 0 if self.keeps_mode else self.mode or MODE_MIN
             if self.modified_s is not None:
                 request.modify_time.seconds = self.modified_s
-        if self._failure is not None:
-            raise asyncssh.SFTPFailure(self._failure)
-        try:
-            with as_sftp_errors():
-                if self._stream is None:
-                    self._stream = await self._calls.open_write(request)
-                else:
-                    await self._stream.write(request)
-        except asyncssh.SFTPError as error:
-            self._failure = error.reason
-            raise
+        with as_sftp_errors():
+            if self._stream is None:
+                self._stream = await self._calls.open_write(request)
+            else:
+                await self._stream.write(request)
 
 
 class FileReader:

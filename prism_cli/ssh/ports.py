@@ -7,6 +7,7 @@ from typing import Final
 
 import asyncssh
 from asyncssh.stream import SSHTCPStreamSession
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.hosts import DOMAIN
 from prism_client.aio.forwarding import PortForwarder, PortStream
@@ -17,19 +18,20 @@ _READ_BYTES: Final = 64 * 1024
 
 
 async def open_port(
-    forwarder: PortForwarder, host: str, port: int
+    forwarder: PortForwarder, sandbox: pb.Sandbox, host: str, port: int
 ) -> asyncssh.SSHTCPSession[bytes]:
     """Connect to a port of the sandbox, and return the session that forwards the data.
 
     Args:
         forwarder: Connects to the sandbox.
+        sandbox: The sandbox.
         host: The host that the client asked for, seen from the sandbox.
         port: The port.
 
     Raises:
         ChannelOpenError: Nothing listens on the port, or the host is another machine.
     """
-    if not is_sandbox(host):
+    if not is_sandbox(host, sandbox):
         raise asyncssh.ChannelOpenError(
             asyncssh.OPEN_ADMINISTRATIVELY_PROHIBITED,
             f"{host} is not the sandbox; only ports of the sandbox can be forwarded, "
@@ -72,10 +74,12 @@ async def forward_to_client(
         await _forward(stream, *await client.open_connection(host, port, "127.0.0.1"))
 
 
-def is_sandbox(host: str) -> bool:
+def is_sandbox(host: str, sandbox: pb.Sandbox) -> bool:
     """Return whether a host name means the sandbox itself, for a program inside."""
-    if host == "localhost" or host.endswith((".localhost", f".{DOMAIN}")):
+    if host == "localhost" or host.endswith(".localhost"):
         return True
+    if host.endswith(f".{DOMAIN}"):
+        return host.partition(".")[0] in (sandbox.name, sandbox.id)
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

@@ -59,7 +59,7 @@ class SandboxServer(asyncssh.SSHServer):
         self, dest_host: str, dest_port: int, orig_host: str, orig_port: int
     ) -> "Awaitable[asyncssh.SSHTCPSession[bytes]]":
         """Connect to a port of the sandbox, for `ssh -L` and `ssh -D`."""
-        return open_port(self._ports, dest_host, dest_port)
+        return open_port(self._ports, self._sandbox, dest_host, dest_port)
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         """Remember the client, for `ssh -R`."""

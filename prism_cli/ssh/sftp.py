@@ -25,6 +25,8 @@ _TYPES: Final = {
 _OTHER_TYPE: Final = (asyncssh.FILEXFER_TYPE_SPECIAL, stat.S_IFSOCK)
 #: New files and directories lose these bits, as with sshd.
 _UMASK: Final = 0o022
+#: Version 3 of SFTP has times as unsigned numbers of 32 bits.
+_SECONDS_MAX: Final = 2**32 - 1
 
 
 async def open_files(
@@ -104,8 +106,8 @@ class SandboxFiles(asyncssh.SFTPServer):
             uid=info.user_id,
             gid=info.group_id,
             permissions=info.mode | type_bits,
-            atime=info.access_time.seconds,
-            mtime=info.modify_time.seconds,
+            atime=min(max(info.access_time.seconds, 0), _SECONDS_MAX),
+            mtime=min(max(info.modify_time.seconds, 0), _SECONDS_MAX),
         )
 
     def format_user(self, uid: int | None) -> str:
@@ -186,6 +188,7 @@ class SandboxFiles(asyncssh.SFTPServer):
             file_obj.has_new_owner = True
         if attrs.permissions is not None:
             file_obj.mode = attrs.permissions & 0o777
+            file_obj.keeps_mode = False
         if attrs.mtime is not None:
             file_obj.modified_s = int(attrs.mtime)
 
@@ -195,6 +198,8 @@ class SandboxFiles(asyncssh.SFTPServer):
         self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs
     ) -> FileReader | FileWriter:
         """Open a file for reading, or for writing from its beginning to its end."""
+        if (earlier := self._open_writers.get(self._absolute(path))) is not None:
+            await earlier.close()  # so that the new handle sees its data
         if not pflags & asyncssh.FXF_WRITE:
             reader = FileReader(self._calls, self._path(path))
             await reader.fill()
@@ -205,6 +210,8 @@ class SandboxFiles(asyncssh.SFTPServer):
         return writer
 
     async def _open_writer(self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs) -> FileWriter:
+        if path.endswith(b"/"):  # the API would ignore the slash
+            raise asyncssh.SFTPFailure(f"{self._path(path)} is the name of a directory")
         info = await self._calls.find(self._path(path))
         if info is None:
             if not pflags & asyncssh.FXF_CREAT:
@@ -224,6 +231,7 @@ class SandboxFiles(asyncssh.SFTPServer):
             raise asyncssh.SFTPFailure(f"{info.path} is not a regular file")
         old_size = 0 if pflags & asyncssh.FXF_TRUNC else info.size_bytes
         writer = FileWriter(self._calls, info.path, info.mode & 0o777, old_size)
+        writer.keeps_mode = True
         writer.owner = info.user_id, info.group_id
         writer.is_changed = bool(pflags & asyncssh.FXF_TRUNC)
         return writer
@@ -358,11 +366,12 @@ class SandboxFiles(asyncssh.SFTPServer):
         """Return the absolute form of a path, which need not exist and can begin with `~`."""
         if home := await find_home(self._calls, _text(path)):
             path = home.encode() + b"/" + path.partition(b"/")[2]
-        return self._absolute(path).encode()
+        return posixpath.normpath(self._absolute(path)).encode()
 
     async def link(self, oldpath: bytes, newpath: bytes) -> None:
         """Create a second name for a file."""
         await self._check_free(newpath)  # `ln` would put the link into a directory
+        await self._commit_writers(self._absolute(oldpath))
         await self._calls.run(
             "ln", self._absolute(oldpath), self._absolute(newpath), is_idempotent=False
         )
@@ -390,7 +399,9 @@ class SandboxFiles(asyncssh.SFTPServer):
         return self._homes.get(begin, literal) + slash + rest or "."
 
     def _absolute(self, path: bytes) -> str:
-        return posixpath.normpath(posixpath.join(self._directory, self._path(path)))
+        """Return an absolute path. It keeps `..`, whose meaning depends on symbolic links."""
+        parts = posixpath.join(self._directory, self._path(path)).split("/")
+        return "/" + "/".join(part for part in parts if part not in ("", "."))
 
 
 def _text(path: bytes) -> str:

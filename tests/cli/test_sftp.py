@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from types import FunctionType, MappingProxyType
-from typing import Any
+from typing import Any, Final
 from unittest.mock import AsyncMock, Mock
 
 import asyncssh
@@ -14,6 +14,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.open_files import FileReader, FileWriter
 from prism_cli.ssh.sftp import SandboxFiles, open_files
+
+#: The flags with which scp opens its target.
+_CREATE: Final = asyncssh.FXF_WRITE | asyncssh.FXF_CREAT
 
 
 class Calls:
@@ -56,7 +59,7 @@ class Calls:
         )
         return info if size else None
 
-    async def run(self, *argv: str) -> str:
+    async def run(self, *argv: str, **_options: bool) -> str:
         self.programs.append(argv)
         if argv[-1] == self.refused:
             raise asyncssh.SFTPFailure("not permitted")
@@ -359,3 +362,75 @@ async def test_the_extension_that_needs_local_files_is_not_offered() -> None:
     offer = await converse(await open_files(AsyncMock(), "sb-1", "app", Mock(get_command=str)))
     assert b"expand-path@" in offer
     assert b"ranges@" not in offer
+
+
+@pytest.mark.parametrize(("seconds", "shown"), [(-1, 0), (2**33, 2**32 - 1)])
+async def test_a_time_that_sftp_cannot_express_becomes_the_nearest_one(
+    seconds: int, shown: int
+) -> None:
+    info = pb.FileInfo(modify_time={"seconds": seconds}, access_time={"seconds": seconds})
+    seen = await files(Mock(stat=AsyncMock(return_value=info))).lstat(b"/file")
+    assert seen.encode(3)
+    assert seen.mtime == shown
+
+
+async def test_the_parent_of_a_link_is_found_by_the_sandbox() -> None:
+    calls: Any = Calls()
+    calls.find = AsyncMock(side_effect=[None, pb.FileInfo(type=pb.FILE_TYPE_DIRECTORY)])
+    server = files(calls)
+    await server.close(await server.open(b"//link/./../file", _CREATE, asyncssh.SFTPAttrs()))
+    assert calls.requests[0].path == "/link/../file"
+
+
+@pytest.mark.parametrize("contents", [b"", b"old"])
+async def test_a_path_that_ends_with_a_slash_is_not_written_as_a_file(contents: bytes) -> None:
+    with pytest.raises(asyncssh.SFTPFailure, match="directory"):
+        await files(Calls(contents)).open(b"/file/", _CREATE, asyncssh.SFTPAttrs())
+
+
+@pytest.mark.parametrize(("permissions", "sent"), [(None, 0), (0o600, 0o600)])
+async def test_the_mode_of_an_existing_file_is_set_only_if_the_client_asks(
+    permissions: int | None, sent: int
+) -> None:
+    """Only the owner may set it, and the API cannot set bits such as setgid."""
+    calls = Calls(b"old")
+    server = files(calls)
+    file = await server.open(b"/file", _CREATE, asyncssh.SFTPAttrs())
+    await server.fsetstat(file, asyncssh.SFTPAttrs(size=0, permissions=permissions))
+    await server.close(file)
+    assert calls.requests[0].mode == sent
+
+
+@pytest.mark.parametrize("flags", [asyncssh.FXF_READ, _CREATE, _CREATE | asyncssh.FXF_EXCL])
+async def test_a_second_open_finds_what_the_first_has_written(flags: int) -> None:
+    calls = Calls()
+    server = files(calls)
+    first = await server.open(b"/file", _CREATE, asyncssh.SFTPAttrs())
+    await server.write(first, 0, b"new")
+    await server.open(b"/file", flags, asyncssh.SFTPAttrs())
+    assert calls.written == b"new"
+    await server.close(first)
+    assert len(calls.requests) == 1  # another commit would undo the writes of the second
+
+
+async def test_an_open_file_can_get_a_second_name() -> None:
+    calls: Any = Calls()
+    calls.stat = AsyncMock(side_effect=asyncssh.SFTPNoSuchFile("free"))
+    server = files(calls)
+    await server.write(await server.open(b"/file", _CREATE, asyncssh.SFTPAttrs()), 0, b"new")
+    await server.link(b"/file", b"/second")
+    assert calls.written == b"new"
+
+
+async def test_a_resumed_upload_does_not_continue_after_a_lost_write() -> None:
+    async def broken() -> AsyncIterator[pb.ReadFileResponse]:
+        yield pb.ReadFileResponse(data=b"o")
+        raise asyncssh.SFTPFailure("away")
+
+    calls: Any = Calls(b"old")
+    calls.read = Mock(side_effect=[broken(), calls.read("", 1)])
+    file = writer(calls, old_size=3)
+    for call in (file.write(3, b"a"), file.write(4, b"b"), file.close()):
+        with pytest.raises(asyncssh.SFTPFailure, match="away"):
+            await call
+    assert not calls.is_finished

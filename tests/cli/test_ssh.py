@@ -51,10 +51,11 @@ def test_a_host_names_a_sandbox_and_its_project() -> None:
 @pytest.mark.parametrize(
     ("host", "is_own"),
     [("localhost", True), ("127.0.0.1", True), ("::1", True), ("0.0.0.0", True),
-     ("web.prism", True), ("example.org", False), ("10.0.0.1", False), ("", False)],
+     ("web.prism", True), ("db.prism", False), ("example.org", False), ("10.0.0.1", False),
+     ("", False)],
 )  # fmt: skip
 def test_only_the_sandbox_itself_can_be_reached(host: str, is_own: bool) -> None:
-    assert is_sandbox(host) is is_own
+    assert is_sandbox(host, pb.Sandbox(name="web")) is is_own
 
 
 @needs.programs("ssh")
@@ -120,3 +121,8 @@ async def test_a_connection_under_nohup_ignores_sighup(monkeypatch: pytest.Monke
         patch.setattr(asyncio.get_running_loop(), "add_signal_handler", handlers.setdefault)
         await server.serve(Mock(), "web")
     assert set(handlers) == {signal.SIGINT, signal.SIGTERM}
+
+
+def test_setup_writes_a_long_timeout_without_an_exponent(inline: Run, home: Path) -> None:
+    inline("--request-timeout", "30d", "ssh", "setup")
+    assert "--request-timeout=2592000 " in next(home.rglob("ssh/config")).read_text()
