@@ -216,7 +216,8 @@ def format_error(error: PrismError) -> str:
         # The SDK may have put its own name of the field into the message.
         message = getattr(error, "status", error).message or message
         return f"{flag_of(error.field)}: {message.removeprefix(f'{error.field}: ')}"
-    message = with_flag(message, is_invalid=error.reason == InvalidArgumentError.reason)
+    if not error.reason.startswith("FILE_"):  # these begin with a path, which can look like a field
+        message = with_flag(message, is_invalid=error.reason == InvalidArgumentError.reason)
     hint = find_hint(error, status_name(error))
     if not hint or hint in message:
         return message

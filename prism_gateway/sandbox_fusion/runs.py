@@ -322,7 +322,7 @@ class Run:
 
     async def _fetch(self, sandbox: AsyncSandbox, response: Response) -> None:
         """Add the requested files, except those that the program has not made, or too large."""
-        for name in self._request.fetch_files:
+        for name in dict.fromkeys(self._request.fetch_files):
             path = posixpath.join(_DIRECTORY, name)
             left = self._output_limit - sum(map(len, response.files.values()))
             try:

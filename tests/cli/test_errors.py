@@ -300,3 +300,11 @@ def test_commit_takes_a_sandbox_of_another_region(inline: Run, fake: FakePrism) 
     fake.fail("CommitSandbox", errors.NotFoundError("no such sandbox"))
     inline("sandbox", "commit", "west/web", "app:v1", status=1)
     assert fake.requests("CommitSandbox")[0].sandbox == "web"
+
+
+def test_an_error_keeps_the_name_of_a_file_that_is_also_the_name_of_a_field(
+    inline: Run, fake: FakePrism, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.put("web")
+    monkeypatch.chdir(tmp_path)
+    assert b"data: No such file" in inline("cp", "data", "web:/x", status=1).stderr

@@ -62,3 +62,16 @@ async def test_a_crash_names_the_limit_of_the_stack_if_it_cannot_be_raised() -> 
     response = await judge(*[Result(139, signal=11)] * 2)
     assert response.status == "Failed"
     assert response.message == "STACK_LIMITED"
+
+
+async def test_a_file_that_is_requested_twice_is_fetched_once() -> None:
+    sandbox = AsyncMock()
+    sandbox.exec.return_value = Result(0)
+    request = runs.Request("", "any", fetch_files=("out", "out"))
+    with (
+        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock())),
+        patch.object(runs, "AsyncSandbox", return_value=sandbox),
+        patch.object(runs, "delete_quietly"),
+    ):
+        await runs.Run(Mock(), Language("main", ("./main",)), request).judge(SharedSlots(2))
+    assert sandbox.files.read_bytes.await_count == 1
