@@ -47,6 +47,10 @@ class Connection(Protocol):
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
         """The names that the client's certificate proves."""
 
+    @property
+    def local_host(self) -> str:
+        """The IP address that the client has connected to; empty if there is none."""
+
     def admit(self) -> None:
         """Raise the client's memory limits, because it has authenticated."""
 
@@ -133,7 +137,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._trailing_headers = b""
         self._callbacks: list[Callable[[Any], None]] = []
         self._is_done = False
-        #: Maximum size of a single request; 0 if only `message_bytes_max` applies.
+        #: Maximum size of a decoded message; 0 if only `message_bytes_max` applies.
         self._request_bytes_max = 0
         #: The size of the last decoded message. Its `ByteSize` would encode the message again.
         self.request_bytes = 0
@@ -142,6 +146,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
         """Queue a message for the handler. None means that the client has sent all messages."""
+        if self._is_done:
+            return  # Messages may have been discarded, so no reader may see a normal end.
         if message is not None:
             if is_compressed:
                 message = _Compressed(message)
@@ -198,8 +204,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if len(text) > self._message_bytes_max:
             self.fail_too_long()
             return None
-        if not decompressor.eof:
-            self.fail(grpc.StatusCode.INTERNAL, "a compressed message is not complete")
+        if not decompressor.eof or decompressor.unused_data:
+            self.fail(
+                grpc.StatusCode.INTERNAL, "a compressed message is incomplete or has extra data"
+            )
             return None
         return text
 
@@ -356,8 +364,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Remove the first message from the queue, and return it decoded.
 
         Returns:
-            `_FAILED` if the message cannot be decompressed. In that case the call has ended.
+            `_FAILED` if the message was discarded or cannot be decompressed. The call has ended.
         """
+        if not self._messages:
+            return _FAILED
         self._messages.popleft()
         self._unread_bytes -= len(message) + _MESSAGE_OVERHEAD_BYTES
         if self._counted_bytes:
@@ -378,13 +388,17 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self.request_bytes = len(message)
         return self._deserialize(message)
 
+    def limit_requests(self, bytes_max: int) -> None:
+        """Lower the maximum size of a message. For a longer one, `read` raises an error."""
+        self._request_bytes_max = min(bytes_max, self._request_bytes_max or bytes_max)
+
     async def read_request(self, bytes_max: int) -> Any:
         """Return the message of a client that sends only one.
 
         Raises:
-            InvalidArgumentError: The message is longer than `bytes_max`.
+            InvalidArgumentError: The message is longer than `bytes_max`, or than an earlier limit.
         """
-        self._request_bytes_max = bytes_max
+        self.limit_requests(bytes_max)
         request = await self.read()
         if request is _STREAM_END:
             await self.abort(grpc.StatusCode.INTERNAL, "the call has no request")
@@ -446,6 +460,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     def peer(self) -> str:
         """Return the address of the client, such as ipv4:127.0.0.1:1234 or unix:."""
         return self._connection.peer
+
+    def local_host(self) -> str:
+        """Return the IP address that the client has connected to; empty if there is none."""
+        return self._connection.local_host
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """Return the names that the client's certificate proves; empty without TLS."""

@@ -42,6 +42,9 @@ _INTERNAL: Final = ("/grpc.", "/prism.raft.", "/prism.agent.")
 _FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)
 #: The identity of a call until its caller has been checked.
 _UNCHECKED_CALLER: Final = Caller()
+#: Largest message in a stream that anybody may open. Its handler keeps the last message for as long
+#: as the client likes. Health checks and reflection need only a name.
+_ANONYMOUS_MESSAGE_BYTES_MAX: Final = 2 * limits.KIB
 
 
 class CallMetrics:
@@ -255,11 +258,14 @@ class CallGuard:
                 identity = await self._check_caller(
                     path, context, callers, record, has_one_request=has_one_request
                 )
+                if identity is caller.ANONYMOUS:
+                    context.limit_requests(_ANONYMOUS_MESSAGE_BYTES_MAX)
                 if has_one_request:
                     request = await context.read_request(_bytes_max(path))
                 if record is not None:
                     request = record.watch(request)
-                with self._limiter.admit(client, 0, _limit_key(identity)):
+                size = context.request_bytes if isinstance(request, Message) else 0
+                with self._limiter.admit(client, size, _limit_key(identity)):
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)

@@ -56,7 +56,7 @@ class CallLimiter:
 
         Args:
             client: Client that made the call.
-            size: Bytes of the request; 0 for a stream, whose messages are limited one by one.
+            size: Bytes of the request; 0 for a stream of requests, which are limited one by one.
             project: The project to which the call applies; empty for the default project.
 
         Raises:

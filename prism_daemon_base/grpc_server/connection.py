@@ -52,6 +52,9 @@ _ANONYMOUS_BYTES_LOW: Final = 32 * limits.MIB
 _TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )
+_STOPPED: Final = headers.status(
+    grpc.StatusCode.UNAVAILABLE, "the connection accepts no more calls: retry"
+)
 #: Response body for clients that do not speak gRPC, such as browsers and curl.
 _NO_GRPC: Final = b"This port serves gRPC. For the REST API, use the address of prism-gateway.\n"
 #: The HTTP status that the gRPC protocol requires here. With 200, a non-gRPC client would assume
@@ -205,6 +208,8 @@ class ClientConnection(PreAuthProtocol):
         super().__init__(peer)
         #: The issuer of the client's certificate, and its names; None without TLS.
         self._certificate: tuple[str, Sequence[bytes]] | None = None
+        #: The common names of the client's certificate, for the audit log.
+        self._common_names: Sequence[bytes] = ()
         #: The check that the first call has yet to pass. Until then, the C code gets no data.
         self._check: Callable[[str, Mapping[str, str]], None] | None = None
         #: The data that waits for this check; None after the check has failed.
@@ -240,6 +245,7 @@ class ClientConnection(PreAuthProtocol):
         encryption = transport.get_extra_info("ssl_object")
         if encryption is not None:
             self._certificate = _read_certificate(encryption)
+            self._common_names = _read_common_names(encryption)
             if not encryption.getpeercert(binary_form=True):
                 self._check = server.check_first_call
         self._server.connections[self] = None
@@ -296,7 +302,17 @@ class ClientConnection(PreAuthProtocol):
         own = tls.current_certificate()
         if own is None or self._certificate is None:
             return {}
-        return {"x509_subject_alternative_name": own.accepted_names(*self._certificate)}
+        issuer, names = self._certificate
+        return {
+            "x509_subject_alternative_name": own.accepted_names(issuer, names),
+            "x509_common_name": self._common_names if issuer in own.own_issuers else (),
+        }
+
+    @property
+    def local_host(self) -> str:
+        """The IP address that the client has connected to; empty if there is none."""
+        address = None if self._transport is None else self._transport.get_extra_info("sockname")
+        return _unmapped(address[0]) if isinstance(address, tuple) else ""
 
     def connection_lost(self, _: Exception | None) -> None:
         """Cancel the calls of the client. Nothing happens if there is no connection any more."""
@@ -410,7 +426,9 @@ class ClientConnection(PreAuthProtocol):
         deadline_s = None if timeout_us < 0 else self._loop.time() + timeout_us / 1e6
         server = self._server
         if self.stopped.done():
-            return  # The client learns that the server has not accepted the call.
+            # If its headers had begun to arrive, the GOAWAY frame has named the call as accepted.
+            self._http2.finish(stream_id, _STOPPED)
+            return
         if len(self._calls) + server.calls >= _ALL_CALLS_MAX:
             self._http2.finish(stream_id, _TOO_MANY_CALLS)
             return
@@ -474,11 +492,20 @@ def peer_of(family: int, address: Any) -> str:
     """
     if family == socket.AF_UNIX:
         return "unix:"
-    host, port = address[:2]
-    if "." in host:
-        # A server that listens on [::] sees its IPv4 clients as ::ffff:A.B.C.D.
-        host = host.removeprefix("::ffff:")
+    host = _unmapped(address[0])
+    port = address[1]
     return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
+
+
+def _unmapped(host: str) -> str:
+    """Return A.B.C.D for ::ffff:A.B.C.D, which is how a server on [::] sees IPv4 addresses."""
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
+def _read_common_names(encryption: ssl.SSLObject) -> Sequence[bytes]:
+    certificate: Any = encryption.getpeercert() or {}
+    subject = certificate.get("subject", ())
+    return [value.encode() for part in subject for kind, value in part if kind == "commonName"]
 
 
 def _read_certificate(encryption: ssl.SSLObject) -> tuple[str, Sequence[bytes]]:

@@ -7,13 +7,14 @@ daemons on one machine can recognise each other.
 import os
 import socket
 import struct
-from typing import Final
+from typing import Final, cast
 
 import grpc.aio
 
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.numerals import is_integer
+from prism_daemon_base.grpc_server.call import ServerCall
 
 #: From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 _NETLINK_SOCK_DIAG: Final = 4
@@ -103,11 +104,11 @@ def user_of_call(
     client = peer_address(context.peer())
     if client is None or not client.is_loopback:
         return None
-    # A connection over the loopback interface usually has the same address at both ends.
+    # The lookup needs the exact address. Connections of different users to 127.0.0.1 and 127.0.0.2
+    # can have the same source address and port.
     is_fixed = _is_ip(server.host) and not server.is_wildcard
-    return user_of_connection(
-        client, Address(server.host if is_fixed else client.host, server.port)
-    )
+    host = server.host if is_fixed else cast("ServerCall", context).local_host()
+    return user_of_connection(client, Address(host, server.port))
 
 
 def is_local_daemon(context: "grpc.aio.ServicerContext[object, object]", server: Address) -> bool:

@@ -19,7 +19,7 @@ from prism_daemon_base.grpc_server.http2.connection import EventType, Http2Conne
 from prism_daemon_base.grpc_server.http2.protocol import Http2Protocol
 from prism_daemon_base.notifier import Notifier
 
-#: How often the connection is checked. A dead connection is closed after three to four checks.
+#: How often the connection is checked. A dead connection is closed at the third check.
 _CHECK_INTERVAL_S: Final = 2.0
 #: Timeout for resolving the name of a server. The C library waits 5 s for a name server that is
 #: down before it asks the next one.

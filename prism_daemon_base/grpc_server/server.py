@@ -11,8 +11,7 @@ from typing import Any, Final, cast
 import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_health.v1._async import HealthServicer
+from grpc_health.v1 import health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
@@ -25,6 +24,7 @@ from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.grpc_server.call_guard import CallGuard, CallMetrics, Identify, Route
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.connection import Clients
+from prism_daemon_base.grpc_server.health import HealthService
 from prism_daemon_base.grpc_server.http2.connection import load_library
 from prism_daemon_base.grpc_server.listener import Listener
 from prism_daemon_base.listening import listen, server_context
@@ -84,7 +84,7 @@ class RpcServer:
         self._sockets: list[socket.socket] = []
         self._listeners: list[Listener] = []
         self._keepalive: asyncio.TimerHandle | None = None
-        self._health = HealthServicer()
+        self._health = HealthService()
         #: Full names of the services.
         self._names: list[str] = []
 
@@ -203,17 +203,11 @@ class RpcServer:
 
     async def set_serving(self, serving: bool) -> None:
         """Set the health status of the whole port (service name "") and of each service."""
-        status = (
-            health_pb2.HealthCheckResponse.SERVING
-            if serving
-            else health_pb2.HealthCheckResponse.NOT_SERVING
-        )
-        for name in ("", *self._names):
-            await self._health.set(name, cast("Any", status))
+        self._health.set_serving(("", *self._names), is_serving=serving)
 
     async def stop(self, grace_s: float) -> None:
         """Refuse new calls, and cancel calls that are still in progress after `grace_s`."""
-        await self._health.enter_graceful_shutdown()
+        self._health.stop()
         if self._keepalive is not None:
             self._keepalive.cancel()
         while self._listeners:

@@ -186,8 +186,6 @@ static struct call *add_call(struct connection *connection) {
     if (call == NULL)
         return NULL;
     call->window = WINDOW_BYTES;
-    /* Until a handler reads the messages of an anonymous client, the client may only fill the window. */
-    call->is_held = connection->is_anonymous;
     call->next = connection->calls;
     call->link = &connection->calls;
     if (call->next != NULL)
@@ -275,6 +273,9 @@ static int take_headers(struct connection *connection, struct call *call, int32_
     if (connection->is_client && is_too_long)
         return shed(connection, call, id);
     if (!connection->is_client) {
+        /* Until a handler reads the messages of an anonymous client, the client may only fill the window.
+         * Python assumes this state at the end of the headers. The client can authenticate while they arrive. */
+        call->is_held = connection->is_anonymous;
         call->counted = (is_too_long ? 0 : connection->headers_size) + (connection->is_anonymous ? CALL_BYTES : 0);
         count(connection, call->counted, 0);
         if (is_too_long || has_too_much(connection)) {
@@ -306,6 +307,8 @@ static int on_frame(nghttp2_session *session, const nghttp2_frame *frame, void *
     }
     if (frame->hd.flags & NGHTTP2_FLAG_END_STREAM) {
         call->has_ended = true;
+        if (call->in.size > 0 && !connection->is_client) /* the last message is incomplete */
+            return nghttp2_submit_rst_stream(connection->session, NGHTTP2_FLAG_NONE, id, NGHTTP2_PROTOCOL_ERROR);
         if (!call->is_ignored)
             return report(connection, EVENT_END, id, 0, NULL, 0);
     }

@@ -87,6 +87,7 @@ class Http2Protocol(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Resume sending, because the peer has read."""
         self._is_paused = False
+        self._silent_checks = 0
         self._flush()
 
     def check_alive(self) -> None:

@@ -6,6 +6,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple, cast
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -88,6 +89,7 @@ class Recorder:
     """A connection that keeps the trailers of a call."""
 
     is_anonymous = False
+    local_host = ""
 
     def __init__(self) -> None:
         self.trailers = b""
@@ -172,6 +174,27 @@ async def test_end_of_a_call_wakes_other_tasks_that_read_from_it(
     end(call)
     assert (await asyncio.wait({reading}, timeout=10))[0]
     assert reading.cancelled()
+
+
+@pytest.mark.parametrize("is_decoding", [False, True])
+async def test_other_task_does_not_see_a_normal_end_after_discarded_messages(
+    is_decoding: bool,
+) -> None:
+    recorder = Recorder()
+    call = ServerCall(cast("Any", recorder), 1, Request("", (), "gzip", True), None, MIB)
+    call.add_message(gzip.compress(bytes(64 * KIB), 0), True)
+
+    async def decode_late(decode: Callable[[], Any]) -> Any:
+        call.fail_deadline()
+        return decode()
+
+    if is_decoding:
+        recorder.large_messages = Mock(decode=decode_late)
+    else:
+        call.fail_deadline()
+        call.add_message(None)
+    with pytest.raises(asyncio.CancelledError):
+        await call.read()
 
 
 async def test_deadline_cancels_the_handler(bench: Bench, slack: int) -> None:

@@ -8,6 +8,7 @@ import struct
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -20,7 +21,11 @@ from prism_daemon_base.grpc_server import listener
 from prism_daemon_base.grpc_server.call_guard import CallGuard, CallMetrics
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.connection import ClientConnection, Clients
-from prism_daemon_base.grpc_server.http2.connection import EventType, Http2Connection
+from prism_daemon_base.grpc_server.http2.connection import (
+    EventType,
+    Http2Connection,
+    StoredBytes,
+)
 from tests.rigs.waiting import until
 from tests.unit.daemon_base.grpc_server import http2_client as client
 
@@ -93,6 +98,22 @@ def test_call_with_too_long_headers_is_refused_with_a_status(http2: Http2Connect
         call for kind, call, _ in client.frames(http2.output(MIB)) if kind == client.HEADERS
     ]
     assert answered == [1, 3]
+
+
+def test_call_that_ends_within_a_message_does_not_look_complete(http2: Http2Connection) -> None:
+    http2.receive(client.request(1) + client.message(1, b"first"))
+    http2.receive(client.frame(client.DATA, client.END_STREAM, 1, b"\0\0\0\0\x09part"))
+    assert [kind for kind, _, _, _ in http2.events()] == [EventType.HEADERS, EventType.MESSAGE]
+    assert list(resets(http2)) == [1]
+
+
+def test_call_is_not_held_if_its_client_authenticates_while_its_headers_arrive() -> None:
+    with connect(is_anonymous=True) as http2:
+        http2.receive(client.request(1)[:20])
+        http2.admit(64 * MIB, StoredBytes())
+        http2.receive(client.request(1)[20:] + client.message(1, bytes(16_000)) * 16)
+        frames = [(kind, call) for kind, call, _ in client.frames(http2.output(MIB))]
+    assert (client.WINDOW_UPDATE, 1) in frames
 
 
 def memory_bytes() -> int:
@@ -241,6 +262,31 @@ async def test_clients_that_are_silent_or_do_not_read_are_disconnected(server: S
     await until(have_ended)
     for each in (silent, deaf):
         each.writer.close()
+
+
+async def test_client_that_reads_slowly_stays_connected() -> None:
+    transport = Mock(**{"get_extra_info.return_value": None})
+    connection = ClientConnection(Clients([], MIB), "ipv4:127.0.0.1:1")
+    connection.connection_made(transport)
+    connection.pause_writing()
+    for unsent in range(MIB, MIB + 5):
+        # The client has read the buffer, and the server has filled it again.
+        connection.resume_writing()
+        connection.pause_writing()
+        transport.get_write_buffer_size.return_value = unsent
+        connection.check_alive()
+    connection.connection_lost(None)
+    transport.abort.assert_not_called()
+
+
+async def test_call_ends_if_its_connection_stops_while_its_headers_arrive(server: Server) -> None:
+    raw = await RawClient.open(server)
+    raw.writer.write(client.frame(client.PING, 0, 0, bytes(8)) + client.request(1)[:20])
+    await raw.content(client.PING, 0)
+    next(iter(server.clients.connections)).stop()
+    raw.writer.write(client.request(1)[20:])
+    await raw.wait_ended(1)
+    raw.writer.close()
 
 
 async def test_empty_messages_that_nobody_reads_hold_up_their_client(server: Server) -> None:

@@ -41,6 +41,9 @@ class Service:
     async def end(self, requests: AsyncIterator[bytes], context: Context) -> None:
         """End the call at once."""
 
+    async def name(self, _: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
+        yield b" ".join(context.auth_context().get("x509_common_name", ()))
+
 
 class Bench(NamedTuple):
     """A running server."""
@@ -64,7 +67,7 @@ async def bench(identity: tls.Identity, monkeypatch: pytest.MonkeyPatch) -> Asyn
     monkeypatch.setattr(tls, "_identity", identity)
     monkeypatch.setattr(limits, "CONNECT_TIMEOUT_S", 60.0)
     service = Service()
-    kinds = {"stream_stream": [service.echo, service.refuse, service.end]}
+    kinds = {"stream_stream": [service.echo, service.refuse, service.end, service.name]}
     async with serving(add_functions, kinds) as server:
         yield Bench(service, str(server.address))
 
@@ -74,6 +77,12 @@ async def test_messages_of_any_size_arrive_in_order(bench: Bench) -> None:
     for size in (0, 1, 20_000, 3 * MIB):
         await stream.write(b"x" * size)
         assert await stream.read() == b"x" * size
+    stream.abort()
+
+
+async def test_server_knows_the_certificate_name_for_the_audit_log(bench: Bench) -> None:
+    stream = await bench.open("name")
+    assert b"control" in (await stream.read() or b"")
     stream.abort()
 
 

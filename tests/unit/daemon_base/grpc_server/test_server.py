@@ -1,11 +1,13 @@
 """RpcServer: error statuses, call metrics, limits and health checks over a real port."""
 
 import asyncio
+import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock
 
 import grpc
 import grpc.aio
@@ -15,13 +17,16 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 from prometheus_client import CollectorRegistry
 
+from prism_contract.addresses import Address
 from prism_contract.errors import NoLeaderError, WrongStateError
 from prism_contract.rpc import channels
 from prism_contract.rpc.status import RemoteError, to_status
 from prism_daemon_base import caller
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.local_user import user_of_call
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests.rigs.rpc_servers import failure, serving
+from tests.rigs.rpc_servers import add_functions, failure, serving
 from tests.rigs.waiting import until
 
 SERVICE = "prism.cluster.v1.ClusterService"
@@ -177,3 +182,65 @@ async def test_reflection_finds_methods(connection: Connection) -> None:
     )
     [by_name] = [each async for each in stub.ServerReflectionInfo(iter([request]), timeout=20)]
     assert by_name.file_descriptor_response == answer.file_descriptor_response
+
+
+async def test_request_of_a_response_stream_counts_towards_the_limit() -> None:
+    async with connected(limiter=CallLimiter(bytes_per_client_max=1000)) as connection:
+        request = health_pb2.HealthCheckRequest(service="x" * 600).SerializeToString()
+        backup: Any = connection.channel.unary_stream(f"/{SERVICE}/Backup")
+        first = backup(request)
+        await first.read()
+        assert (await failure(backup(request).read())).reason == "TOO_MANY_CALLS"
+        first.cancel()
+
+
+async def test_anonymous_callers_cannot_leave_large_requests_in_the_server() -> None:
+    async with connected(identify=AsyncMock(return_value=caller.ANONYMOUS)) as connection:
+        text = "x" * 20_000
+        health: Any = health_pb2_grpc.HealthStub(connection.channel)
+        reflection: Any = reflection_pb2_grpc.ServerReflectionStub(connection.channel)
+        request = reflection_pb2.ServerReflectionRequest(host=text)
+        for call in (
+            health.Watch(health_pb2.HealthCheckRequest(service=text)),
+            reflection.ServerReflectionInfo(iter([request])),
+        ):
+            assert (await failure(call.read())).status_code is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_health_watch_gets_changes_after_another_watch_has_ended(
+    connection: Connection,
+) -> None:
+    health: Any = health_pb2_grpc.HealthStub(connection.channel)
+    ended = health.Watch(health_pb2.HealthCheckRequest())
+    staying = health.Watch(health_pb2.HealthCheckRequest(), timeout=20)
+    for call in (ended, staying):
+        assert await call.read() == health_pb2.HealthCheckResponse(status="SERVING")
+    ended.cancel()
+    labels = {
+        "grpc_service": "grpc.health.v1.Health",
+        "grpc_method": "Watch",
+        "grpc_code": "CANCELLED",
+    }
+    count = partial(connection.registry.get_sample_value, "grpc_server_handled_total", labels)
+    await until(lambda: bool(count()))
+    await connection.server.set_serving(False)
+    assert await staying.read() == health_pb2.HealthCheckResponse(status="NOT_SERVING")
+    staying.cancel()
+
+
+async def test_local_user_is_found_by_the_address_that_the_client_has_called() -> None:
+    """Another user's connection to 127.0.0.1 can have the same source address and port."""
+
+    async def user(_: bytes, context: Context) -> bytes:
+        return str(user_of_call(context, Address("0.0.0.0", port))).encode()
+
+    server = RpcServer(Address("127.0.0.2", 0), "--api", CallMetrics(CollectorRegistry()))
+    server.add(add_functions, {"unary_unary": [user]})
+    port = server.bind().port
+    await server.start()
+    try:
+        async with channels.open_channel(str(server.address)) as channel:
+            call: Any = channel.unary_unary("/test.Test/user")
+            assert await call(b"", timeout=20) == b"%d" % os.geteuid()
+    finally:
+        await server.stop(0)
