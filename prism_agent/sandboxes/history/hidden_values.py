@@ -131,11 +131,30 @@ class HiddenValues:
             is_short = len(starts) < len(group)
             for value in group & {data[it : it + size] for it in starts} if is_short else group:
                 check_allowance()
-                end = 0
-                while (first := data.find(value, end)) >= 0:
-                    check_allowance()
-                    end = first + size
-                    yield first, end
+                yield from _occurrences(data, value)
+
+
+def _occurrences(data: bytes, value: bytes) -> Iterator[tuple[int, int]]:
+    """Yield ranges that cover all occurrences of a value, also those that overlap each other."""
+    size = len(value)
+    first = data.find(value)
+    while first >= 0:
+        check_allowance()
+        end = first + size
+        following = data.find(value, first + 1)
+        if first < following < end:
+            # The text is periodic here. Skip many periods at once: each byte may start a match.
+            period = following - first
+            count = size // period
+            while count:
+                check_allowance()
+                if data.startswith(value[-count * period :], end):
+                    end += count * period
+                else:
+                    count //= 2
+            following = data.find(value, end - size + 1)
+        yield first, end
+        first = following
 
 
 def _replace(data: bytes, spans: list[_Span]) -> bytes:

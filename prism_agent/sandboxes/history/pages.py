@@ -31,7 +31,8 @@ def read_page(
 ) -> pb.ListStepsResponse:
     """Return a page of the steps of a stream. Blocks, and raises like `LogReader`."""
     entries = [it for it in entries_in(log, stream) if it.number >= page.first_step]
-    response = pb.ListStepsResponse(warning=_why_incomplete(entries, page))
+    response = pb.ListStepsResponse()
+    warnings = _why_incomplete(entries, page)
     reader = PathReader(log)
     size = 0
     end_s = time.monotonic() + _SEARCH_S
@@ -41,7 +42,7 @@ def read_page(
         if len(response.steps) >= page.page_size or time.monotonic() > end_s:
             response.next_page_token = str(entry.number)
             if not response.steps:
-                response.warning = f"the search took too long, and ended before step {entry.number}"
+                warnings.append(f"the search took too long, and ended before step {entry.number}")
             break
         step = parse_step(record)
         paths = reader.read(record, step) if text or wants_all else ()
@@ -50,7 +51,7 @@ def read_page(
             continue
         if wants_all:
             if not _set_paths(step, paths):
-                response.warning = f"step {step.number} has more changed paths than fit into a page"
+                warnings.append(f"step {step.number} has more changed paths than fit into a page")
         elif found and (page.brief or record.path_chunks):  # the matches come first, so they stay
             others = [it for it in paths[: texts.PATHS_MAX] if text not in it]
             _set_paths(step, (found + others)[: texts.PATHS_MAX])
@@ -60,6 +61,7 @@ def read_page(
             response.next_page_token = str(entry.number)
             break
         response.steps.append(step)
+    response.warning = "; ".join(warnings)
     return response
 
 
@@ -74,7 +76,7 @@ def _set_paths(step: pb.Step, paths: Sequence[bytes]) -> bool:
     return True
 
 
-def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> str:
+def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> list[str]:
     """Return what the log lacks for a search, or for a list of all paths."""
     reasons = []
     if page.search or page.all_paths:
@@ -84,7 +86,7 @@ def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> str:
             reasons.append("some steps were lost")
     if page.search and (cut := [it for it in entries if it.flags & segment.LACKS_TEXT]):
         reasons.append(f"only a part of the command or the output of {_name(cut)} was kept")
-    return "; ".join(reasons)
+    return reasons
 
 
 def _name(entries: Sequence[Entry]) -> str:

@@ -39,7 +39,7 @@ _LIST_S: Final = 5.0
 _MEMORY_LIST_S: Final = 30.0
 #: The time that a forked shell gets to execute its program, as after `server &`.
 _EXECUTE_S: Final = 0.01
-#: More orphans than this do not fit into a list of programs anyway.
+#: More different programs than this do not fit into a list of programs anyway.
 _ORPHANS_MAX: Final = 64
 #: The directory whose files are in memory.
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
@@ -68,7 +68,7 @@ async def find_programs(handle: SandboxHandle) -> Programs:
     if not commands:
         return Programs()
     variables = [it for it in handle.spec.env.values() if len(it) >= HIDDEN_VALUE_LENGTH_MIN]
-    return Programs(commands[:_ORPHANS_MAX], [*variables, *(execs.variables or ())], orphans)
+    return Programs(_limit(commands), [*variables, *(execs.variables or ())], orphans)
 
 
 async def find_memory_files(
@@ -164,7 +164,13 @@ def _orphans(handle: SandboxHandle, processes: list[_Process]) -> list[list[str]
             queue += children.pop(each.pid)
         else:
             found.append(each.argv)
-    return found[:_ORPHANS_MAX]
+    return _limit(found)
+
+
+def _limit(commands: list[list[str]]) -> list[list[str]]:
+    """Remove duplicates, and replace the commands that exceed the limit with `MORE`."""
+    unique = [*{tuple(it): it for it in commands}.values()]
+    return unique if len(unique) <= _ORPHANS_MAX else [*unique[:_ORPHANS_MAX], [MORE]]
 
 
 async def _list_processes(execs: ExecManager) -> tuple[list[_Process], bool]:

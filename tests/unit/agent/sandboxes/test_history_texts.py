@@ -106,6 +106,19 @@ def test_values_that_overlap_are_both_hidden() -> None:
 
 
 @pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("abc-abc-abc", "abc-abc-abc-abc"),
+        ("aaaa", "a" * 1001),
+        ("aabaa", "aabaabaaabaabaa"),  # overlaps by two letters, and by one
+    ],
+    ids=["once", "often", "in two ways"],
+)
+def test_a_value_that_overlaps_itself_is_hidden_to_its_end(value: str, text: str) -> None:
+    assert knowing(value).text(f"<{text}> <{value}>") == "<***> <***>"
+
+
+@pytest.mark.parametrize(
     "marked",
     [b"\x1b[01;31m\x1b[Ksk-\x1b[m\x1b[K", b"sk\x1b(B-", b"sk-\x1b]8;;\x1b\\", b"s\bsk\bk-\b-"],
     ids=["grep", "tput", "link", "man"],

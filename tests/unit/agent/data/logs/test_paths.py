@@ -120,3 +120,12 @@ def test_responses_fit_into_a_message_and_say_what_they_lack(tmp_path: Path) -> 
     assert first.warning == ""
     assert last.ByteSize() < 4_000_000
     assert "step 2 has more changed paths" in last.warning
+
+
+def test_a_full_page_still_warns_of_paths_that_were_not_recorded(tmp_path: Path) -> None:
+    log = writer(tmp_path)
+    append(log, "s", FILES | segment.LACKS_PATHS, installed("/" + "x" * 4000, 800))
+    page = pb.ListStepsRequest(page_size=9, all_paths=True)
+    warning = read_page(log, steps_pb2.StreamRange(id="s"), page).warning
+    assert "step 0 has more changed paths" in warning
+    assert "not all changed paths of step 0 were recorded" in warning

@@ -35,6 +35,23 @@ async def test_a_list_says_if_it_lacks_what_the_last_command_has_left(
     assert list(programs.orphans) == ([[MORE]] if has_orphans else [])
 
 
+@pytest.mark.parametrize(("worker", "last"), [("worker", "server"), ("worker {}", MORE)])
+async def test_many_workers_do_not_hide_another_program(worker: str, last: str) -> None:
+    names = [*map(worker.format, range(100)), "server"]
+    lines = (f"{pid} 1 {pid} {name.encode().hex()}\n" for pid, name in enumerate(names, 2))
+    execs = Mock(variables=(), last_running=list)
+    execs.start_lister.return_value.header = Mock(state=State.DRAINED, exit_code=0)
+    execs.start_lister.return_value.running = False
+    record = Mock(phase=Phase.READY, start_sessions=())
+    handle = Mock(record=record, execs=execs, execs_or_none=execs, orphans=())
+    handle.spec = sandbox_pb2.SandboxSpec()
+    output = "".join(lines).encode(), True
+    with patch("prism_agent.sandboxes.history.programs.read_output", return_value=output):
+        programs = await find_programs(handle)
+    assert programs.commands[-1] == [last]
+    assert programs.orphans[-1] == [last]
+
+
 @pytest.mark.parametrize(("ended_s", "expected"), [(1, ["cache"]), (3, ["cache", MORE])])
 async def test_a_list_of_files_in_memory_says_if_it_is_older_than_the_last_command(
     ended_s: int, expected: list[str]
