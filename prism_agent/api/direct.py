@@ -193,7 +193,7 @@ def _resolve_since(request: _DiffRequest, wanted: WantedSandbox) -> None:
             raise direct.refusal()
         request.since = wanted.pin
     elif is_step_of(parse_spec(wanted.spec).image, wanted.sandbox_id):
-        raise direct.refusal()  # the base is an earlier step
+        raise direct.refusal()  # the diff starts at an earlier step
 
 
 def _interrupt(call: ServerCall) -> None:

@@ -58,5 +58,5 @@ def peer_proto(node: NodeRow) -> image_pb2.Neighbour:
 
 
 def range_proto(stream: Stream) -> steps_pb2.StreamRange:
-    """Return the steps of a stream that count."""
+    """Return the range of a stream's steps that belong to the history."""
     return steps_pb2.StreamRange(id=stream.id, last_step=stream.last_step)

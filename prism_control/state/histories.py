@@ -43,7 +43,8 @@ class Stream(Struct, frozen=True, array_like=True, gc=False):
     """The steps that a sandbox has written to one log.
 
     Attributes:
-        last_step: Set when the sandbox has gone on elsewhere. Later steps in the log do not count.
+        last_step: Set when the sandbox has continued on another node. Later steps in the log are
+            not part of the history.
         pulled: The digest of its image, if its node has pulled that from a registry.
         earlier_step: The step of an earlier stream whose data this stream need not repeat.
     """
@@ -61,7 +62,7 @@ class Stream(Struct, frozen=True, array_like=True, gc=False):
         return stream_position(self.id)
 
     def may_have(self, step: int) -> bool:
-        """Return whether a step of this stream would count."""
+        """Return whether a step with this number would be part of the history."""
         return self.last_step is None or step <= self.last_step
 
 
@@ -76,7 +77,7 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         streams: The oldest first.
         is_open: Whether a node may still write to the last stream.
-        base: The snapshot whose data the logs do not repeat; empty if there is none.
+        base: The base snapshot, whose data the logs do not repeat; empty if there is none.
         pins: The images and the mounts that its steps need.
         image: The one of these that is the latest image of the sandbox.
         origin: While the sandbox can be restored: its first `Spec.image` and `Spec.image_object`.
@@ -250,7 +251,7 @@ class HistoryTable:
             return
         new = old or HistoryRow(row.id, row.name, owner, spec, row.create_ms)
         if row.recovery is None and not row.restored_epoch and row.pin == spec.image_object:
-            new = replace(new, base=new.base or self._choose_base(spec))
+            new = replace(new, base=new.base or self._choose_base_snapshot(spec))
             if spec.on_node_loss is OnNodeLoss.RESTORE:
                 new = replace(new, origin=(spec.image, spec.image_object))
         if is_placed(row) and not self._is_writing(row, new):
@@ -297,7 +298,7 @@ class HistoryTable:
             for it in history.streams[-1:]
         )
 
-    def _choose_base(self, spec: Spec) -> str:
+    def _choose_base_snapshot(self, spec: Spec) -> str:
         start = self._catalogue.rows.get(spec.image_object)
         if start is None or not start.is_snapshot or spec.memory_format:
             return ""

@@ -29,7 +29,7 @@ from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
 #: A reader of a step must load all snapshots on which it builds. After so many, a log repeats them.
-_BASES_MAX: Final = 4
+_SNAPSHOT_CHAIN_MAX: Final = 4
 #: The reason of a sandbox that waits for a replica of its history.
 HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
 #: The reason of a sandbox whose history has no replica left.
@@ -102,7 +102,7 @@ def _may_build_on(tables: Tables, step: SavedRow) -> bool:
     log = tables.histories.logs.find(step.log_id)
     if log is None or log.is_damaged or not log.in_sync.store:
         return False
-    return len(tables.catalogue.bases_of(step)) < _BASES_MAX
+    return len(tables.catalogue.bases_of(step)) < _SNAPSHOT_CHAIN_MAX
 
 
 def delay(tables: Tables, command: DelayHistory) -> Applied:
@@ -149,7 +149,7 @@ def remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int]
 
 
 def is_in_history(tables: Tables, step: SavedRow) -> bool:
-    """Return whether a new snapshot of a step shows a step that still counts."""
+    """Return whether a new snapshot of a step shows a step that is still in its history."""
     if (history := tables.histories.rows.get(step.sandbox_id)) is not None:
         return any(it.id == step.stream and it.may_have(step.step_number) for it in history.streams)
     log = tables.histories.logs.find(step.log_id)
@@ -166,15 +166,15 @@ def pin_image(tables: Tables, command: PinLogImage) -> Applied:
     """Keep a pulled image for as long as a log."""
     catalogue = tables.catalogue
     log = tables.histories.logs.rows.get(command.log_id)
-    base = catalogue.find_base(command.base, "") or command.base
-    is_known = base.reference in catalogue.rows
+    image = catalogue.find_base(command.base, "") or command.base
+    is_known = image.reference in catalogue.rows
     # Even a full catalogue takes it. That is limited, because no history begins in such a state.
     if log is not None and (is_known or command.lease in catalogue.leases):
         if not is_known:
-            catalogue.add(base)
+            catalogue.add(image)
         images = (
-            replace(it, pin=base.reference) if it.digest == base.id else it for it in log.images
+            replace(it, pin=image.reference) if it.digest == image.id else it for it in log.images
         )
         tables.histories.logs.put(replace(log, images=tuple(images)))
-    catalogue.end_lease(command.lease, (base,))
+    catalogue.end_lease(command.lease, (image,))
     return Applied()

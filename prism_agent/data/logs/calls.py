@@ -1,7 +1,7 @@
 """Reads from a log what a recovery must know about the calls of a sandbox (docs/adr/0251).
 
 Beside its steps, a restorable sandbox has a second stream. Each of its records is a whole `Calls`
-message, so only the last one counts. Functions block, and raise like `LogReader`.
+message, so only the last one is read. Functions block, and raise like `LogReader`.
 """
 
 import shlex

@@ -334,7 +334,7 @@ class LogWriter(LogReader):
             return {it.number for it in self._read_footers(self.sizes)}
 
     def segments_for(self, stream: str, step: int) -> int:
-        """Return how many segments make a stream count up to a step, or `NEVER`. Does not block."""
+        """Return how many segments a replica needs to show a step, or `NEVER`. Does not block."""
         entry = next(self._latest_first(stream, step), None)
         if entry is None:
             return 0

@@ -135,7 +135,7 @@ class Footer(msgspec.Struct, array_like=True):
         index: By the id of a stream: its entries, each an `ENTRY`.
         digest: The digest of the frames.
         packs: What the covered segments say about packs.
-        held: By the id of a stream: its first step that does not count yet (see `packs.py`).
+        held: By the id of a stream: its first step that replicas still hide (see `packs.py`).
         losses: All losses until the footer was signed, the oldest first.
     """
 

@@ -1,7 +1,8 @@
 """The record of a step, and how the files after a step are read from a log.
 
 A record has the changes since the step before it. A *checkpoint* has instead the changes since
-some layers of the history's base snapshot, whose data the log does not repeat.
+some layers of the history's *base snapshot*: a snapshot from which the sandbox descends, and which
+the cluster keeps, so that the log need not repeat its data.
 """
 
 import functools

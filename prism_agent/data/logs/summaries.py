@@ -24,7 +24,7 @@ _LISTS_BYTES_MAX: Final = 4 * paths.LIST_BYTES_MAX
 
 
 def entries_in(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
-    """Return the steps of a stream that count."""
+    """Return the steps of a stream up to its `last_step`. Later ones are not in the history."""
     last_step = stream.last_step if stream.HasField("last_step") else AMOUNT_MAX
     return [it for it in log.entries(stream.id) if it.number <= last_step]
 

@@ -236,8 +236,8 @@ class FileTracker:
         is_due = max(self._deltas_left, self._delta_bytes_left) <= 0
         if not is_due and (changes := changes_between(self._tree or {}, tree)) is not None:
             return None, changes
-        base = self._levels[len(below.layers) - 1].tree if below.layers else {}
-        if (changes := changes_between(base, tree)) is not None:
+        lower_tree = self._levels[len(below.layers) - 1].tree if below.layers else {}
+        if (changes := changes_between(lower_tree, tree)) is not None:
             return below, changes
         return replace(below, lists_all=True), changes_between({}, tree) or []
 

@@ -28,7 +28,7 @@ from prism_daemon_base.programs import MORE, limit_programs
 _UNSTORED_STEPS_MAX: Final = 1000
 #: A larger response to a file call is not stored, so that the record of its step stays valid.
 _RESPONSE_BYTES_MAX: Final = 256 * KIB
-#: The gap of a step whose other files can be read and compared.
+#: The `Step.gap` of a step that lacks only some directories. Its other files can be read.
 CUT: Final = "it lacks the changes in directories that are nested too deeply or too large"
 
 

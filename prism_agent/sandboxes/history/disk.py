@@ -65,7 +65,7 @@ class RecordedDisk:
         self._wait_until_s = math.inf
 
     def below(self, source: SourceDisk, stream: Stream) -> tuple[Image, Checkpoint]:
-        """Return the image, and a checkpoint with the disk's layers that the cluster keeps.
+        """Return the image, and a checkpoint with the layers shared with the base snapshot.
 
         Raises:
             WrongStateError: The image is gone.
@@ -94,7 +94,7 @@ class RecordedDisk:
         return False
 
     async def check_readable(self) -> None:
-        """Fail for a machine that does not run, or is about to stop running: only it can read.
+        """Fail if a virtual machine is paused or saved: only its own kernel can read its disk.
 
         Raises:
             SandboxSavedError: It is being saved, or is saved. A retry of the call wakes it.

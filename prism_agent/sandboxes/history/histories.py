@@ -193,8 +193,8 @@ class Histories:
                 await self._limit_memory()
 
     async def _limit_memory(self) -> None:
-        """Move the largest lists of files to disk, so that those who need the memory pay for it."""
-        # Lists that are in use count first, because only the others can make room.
+        """Move the largest lists of files to disk, until the others fit into the memory limits."""
+        # Lists that are in use get their memory first, because only idle ones can be moved.
         loaded = [
             (it.is_idle.is_set(), it.tracker)
             for it in self._recorders.values()

@@ -74,7 +74,7 @@ _Result = TypeVar("_Result")
 _LEAVE_WAIT_S: Final = 5.0
 #: How much of a command names it in an error, which has room for a few commands.
 _NAME_LENGTH: Final = 100
-#: The gap of an adopted step.
+#: The gap of a step that an earlier agent process has numbered, but not stored.
 _RESTARTED: Final = "prism-agent has restarted, and the files may have changed since this step"
 
 
@@ -270,7 +270,7 @@ class Recorder:
                 each.gap = each.gap or why
 
     async def wait_until_stored(self) -> None:
-        """Wait until the steps so far are stored, or have failed. Later ones do not count."""
+        """Wait until the steps that have ended before this call are stored, or have failed."""
         self.handle.execs.listed(with_helpers=False)  # this calls `adopt`
         number = self.next_number - 1
         while self._processed_number < number and not self.is_idle.is_set():

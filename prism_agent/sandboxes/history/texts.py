@@ -54,7 +54,7 @@ _READ_BYTES_MAX: Final = 4 * MIB
 _SMALL_RING_BYTES: Final = 8 * KIB
 #: The secrets of one sandbox, with all their earlier values. Beyond this, texts are left out.
 _KNOWN_BYTES_MAX: Final = 4 * MIB
-#: What each value counts in addition to its length.
+#: The overhead of each value, which is added to its length for that limit.
 _VALUE_BYTES: Final = 100
 #: The CPU time of one redaction in a worker. The sandbox's next command waits for it.
 _WORKER_CPU_S: Final = 30.0
@@ -83,7 +83,7 @@ class Programs(NamedTuple):
     commands: Sequence[list[str]] = ()
     #: Values of environment variables. A shell expands them, and viewers must not see them.
     variables: Sequence[str] = ()
-    #: Those of the commands that no exec stands for.
+    #: The commands that belong to no running exec.
     orphans: Sequence[list[str]] = ()
 
 

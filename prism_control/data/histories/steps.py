@@ -115,7 +115,7 @@ async def find_diff_base(api: ApiContext, sandbox: SandboxRow) -> str:
     """Return the name of the step with which a diff compares a sandbox by default.
 
     The name is empty if the disk of the sandbox has begun with these files. A recovery and a
-    restore to one of its own steps replace that disk, but keep the base.
+    restore to one of its own steps replace that disk, but the diff still starts at the same step.
 
     Raises:
         PrismError: A log cannot be read.
