@@ -84,14 +84,17 @@ bench-quick: install-dev ## Compare the headline figures with the baseline, as r
 ##@ What CI runs besides `make test`, and all tests together
 .PHONY: lint test-unit test-rootless newcomer prepare test-full test-all test-short coverage durations test-status
 
+# mypy reports errors only for the packages that are named, and not for those that they import.
+MYPY_FOR_SDK = $(BIN)/mypy --python-version 3.10 --no-warn-return-any --no-warn-unused-ignores
+
 lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/python deploy/check_style.py
 	$(BIN)/mypy
-	$(BIN)/mypy --python-version 3.10 --platform win32 --cache-dir .mypy_cache/sdk \
-	  --no-warn-return-any --no-warn-unused-ignores -p prism_client
+	$(MYPY_FOR_SDK) --platform win32 --cache-dir .mypy_cache/sdk -p prism_client -p prism_contract
+	$(MYPY_FOR_SDK) --cache-dir .mypy_cache/formats -p prism_formats
 	cd proto && buf lint
 	$(BIN)/lint-imports --no-cache
 	deploy/check_protos.sh

@@ -141,9 +141,3 @@ def test_servers_and_sdk_can_be_installed_together(python: Path) -> None:
 def test_dir_lists_the_names_that_are_not_imported_yet() -> None:
     program = "import prism_client; assert {'Prism', 'Sandbox'} <= set(dir(prism_client))"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
-
-
-def test_sdk_uses_no_enum_class_that_python_3_10_lacks() -> None:
-    packages = ("prism_client", "prism_contract", "prism_formats")
-    files = (path for package in packages for path in (ROOT / package).rglob("*.py"))
-    assert not [path for path in files if re.search(rb"StrEnum[),\n]", path.read_bytes())]
