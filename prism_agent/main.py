@@ -273,7 +273,7 @@ def _read_node_id(data_dir: Path) -> str:
     "--slots",
     type=settings.Integer(),
     default=None,
-    help="Maximum number of sandboxes.  [default: one for each 16 MiB of memory]",
+    help="Maximum number of sandboxes.  [default: one for each 16 MiB of memory, up to 4,096]",
 )
 @click.option(
     "--cpu",
@@ -285,7 +285,8 @@ def _read_node_id(data_dir: Path) -> str:
     "--memory",
     default="",
     metavar="SIZE",
-    help="Memory to offer to sandboxes, such as 8Gi.  [default: 90 % of the usable memory]",
+    help="Memory to offer to sandboxes, such as 8Gi.  "
+    "[default: 90 % of the usable memory; 75 to 90 % below 5 GiB]",
 )
 @click.option(
     "--disk",
@@ -402,6 +403,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     agent_settings = replace(_to_settings(flags), audit=audit, tls_files=tls_files)
     log.configure(log_level, log_format, log_file)
     listening.warn_if_expiring()
+    if should_purge and not os.path.isdir(agent_settings.data_dir):
+        return 0  # the next step would create the directory
     if runs_programs(agent_settings.runtime):
         data_dir = None if should_probe else agent_settings.data_dir
         _become_root_of_namespace(data_dir, is_purge=should_purge)

@@ -35,6 +35,7 @@ from prism_agent.storage.record import Record
 from prism_contract.errors import SandboxGoneError
 from prism_contract.limits import DISK_BYTES_MAX, MIB
 from prism_contract.names import generate_id
+from prism_contract.threads import join
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import files_in_disk
@@ -128,5 +129,9 @@ class MachineFiles(Kind):
             with contextlib.closing(guest):
                 yield SourceDisk(disk, guest, threading.Event(), True, key=record.disk_key)
         finally:
-            await runtime.delete(record)
-            self._journal.remove(record.sandbox_id)
+            # Finish even if the call is cancelled now: no reconciler knows this machine.
+            await join(asyncio.get_running_loop().create_task(self._delete(runtime, record)))
+
+    async def _delete(self, runtime: Runtime, record: Record) -> None:
+        await runtime.delete(record)
+        self._journal.remove(record.sandbox_id)

@@ -113,9 +113,8 @@ class Views:
         The call counts for the project of the sandbox, or of the snapshot if there is no such
         sandbox.
         """
-        owner = split_owner(reference.partition(STEP_SEPARATOR)[0])[0].partition(".")[
-            0
-        ]  # the name of its project
+        snapshot_owner = split_owner(reference.partition(STEP_SEPARATOR)[0])[0]
+        owner = snapshot_owner.partition(".")[0]  # the name of its project
         if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
             owner = sandbox.wanted.project
         async with self._calls.turn(owner), contextlib.AsyncExitStack() as stack:

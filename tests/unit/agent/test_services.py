@@ -3,17 +3,20 @@
 import asyncio
 import math
 import threading
-from unittest.mock import Mock
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.agent.v1 import steps_pb2
 
+from prism_agent.api import machine_files
 from prism_agent.api.direct import DirectService
 from prism_agent.api.node import VolumeService
 from prism_agent.api.services import add_services
 from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.data.chunks.fetcher import SourceError
 from prism_contract.rpc.tls import PeerRole
+from prism_daemon_base.capabilities import Capability
 
 
 def test_each_service_needs_the_certificate_of_a_control_node() -> None:
@@ -46,3 +49,23 @@ def test_a_step_has_an_outage_if_one_replica_is_damaged_and_another_is_unreachab
     with pytest.raises(SourceError):
         next(source.read(Mock(), [0]))
     assert source.outage_s > -math.inf
+
+
+async def test_a_cancelled_read_of_a_saved_machine_still_deletes_its_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def delete(_: object) -> None:
+        reading.cancel()
+        await asyncio.sleep(0)  # the cancellation would arrive here
+
+    copy = AsyncMock(side_effect=lambda _, disk, *__: disk.touch())
+    monkeypatch.setattr(machine_files, "copy_for_sandbox", copy)
+    monkeypatch.setattr(machine_files, "replace", Mock())
+    start = AsyncMock(return_value=Mock())
+    runtime = Mock(capabilities={Capability.PRIVILEGED}, start=start, delete=delete)
+    journal = Mock(directory=lambda _: tmp_path)
+    files = machine_files.MachineFiles(MagicMock(save=AsyncMock()), journal, {"vm": runtime})
+    reading = asyncio.get_running_loop().create_task(files.layers_of("", Mock(), "blob", Mock()))
+    with pytest.raises(asyncio.CancelledError):
+        await reading
+    journal.remove.assert_called_once()
