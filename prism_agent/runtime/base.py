@@ -36,7 +36,7 @@ class SandboxDisks:
         secrets: Paths and contents of files in `SECRETS_DIRECTORY`. They must stay in memory.
         mounts: Other images, directories on its own disk, and read-only files.
         mounted: The image of each image mount, by the path of the mount.
-        may_resume: Whether to resume a saved machine in `own`. If False, such a start fails.
+        may_resume: Whether to resume a saved machine on the disk. If False, such a start fails.
     """
 
     image: Image

@@ -252,10 +252,12 @@ class CgroupRuntime(Runtime):
         """Kill all processes of a sandbox; with `remove`, also remove its cgroup."""
         if self._cgroups is None or not RuntimeState(record).cgroup:
             self._kill_without_cgroup(record)
-        elif remove:
-            self._cgroups.remove(RuntimeState(record).cgroup)
         else:
-            self._cgroups.kill(RuntimeState(record).cgroup)
+            # A slow launcher is not in the cgroup yet, and would start the sandbox after the kill.
+            if launcher := self._children.get(self._tag(record)):
+                launcher.kill()
+            kill_cgroup = self._cgroups.remove if remove else self._cgroups.kill
+            kill_cgroup(RuntimeState(record).cgroup)
         runtime_state = RuntimeState(record)
         self._ids.release(runtime_state.uid)
         runtime_state.uid = runtime_state.pid = 0
@@ -304,7 +306,7 @@ class CgroupRuntime(Runtime):
         RuntimeState(record).cgroup = ""
 
     async def close(self) -> None:
-        """Reap ended processes, and give up the user ids if no sandbox is left."""
+        """Reap ended processes, and give up the user ids that no sandbox uses."""
         self._reap()
         self._ids.close()
 

@@ -101,12 +101,14 @@ class IdRanges:
             self._used.discard(first)
 
     def close(self) -> None:
-        """If no range is in use, remove the claims, including those of a killed agent process."""
+        """Remove the claims of unused blocks, including those of a killed agent process."""
         with self._lock:
-            if self._used:
-                return
-            self._blocks.clear()
+            used_blocks = {first - (first - _FIRST) % _BLOCK for first in self._used}
+            self._blocks = [block for block in self._blocks if block in used_blocks]
+            kept = {str(block) for block in used_blocks}
             for file in self._claims.glob("*"):
+                if file.name in kept:
+                    continue
                 with contextlib.suppress(FileNotFoundError):  # another agent replaces stale claims
                     if file.read_text(encoding="utf-8") == str(self._owner):
                         file.unlink()

@@ -33,7 +33,7 @@ def cgroup_limits(limits: sandbox_pb2.Limits) -> CgroupLimits:
 
 
 def resize_files(directory: Path, limits: sandbox_pb2.Limits) -> None:
-    """Apply a new disk limit to the files of a running sandbox, if that is possible.
+    """Check the disk limit of a running sandbox. Its disk cannot be resized while it runs.
 
     Args:
         directory: The sandbox's directory.

@@ -41,7 +41,11 @@ class NetworkedRuntime(RuntimeWrapper):
         """Create the sandbox's network, then start the sandbox."""
         await self._networks.create(record, spec)
         guest = await self._inner.start(record, spec, disks, devices)
-        await self._networks.limit(record, RuntimeState(record).cgroup)
+        try:
+            await self._networks.limit(record, RuntimeState(record).cgroup)
+        except BaseException:
+            guest.close()
+            raise
         return guest
 
     async def adopt(self, record: Record) -> Guest | None:

@@ -395,7 +395,7 @@ class GvisorRuntime(CgroupRuntime):
         return Process(pid)
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        """Change the limits of the sandbox's cgroup, and the sizes of its file systems."""
+        """Change the limits of the sandbox's cgroup, and the space for the output of its execs."""
         self.limit_cpu(record, spec)  # first, because other limits can be refused
         await run_in_thread(self._resize, record, limits_with_defaults(spec))
 

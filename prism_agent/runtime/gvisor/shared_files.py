@@ -61,22 +61,26 @@ class SharedFiles:
         uid = self._shared.uid
         path = self._shared.directory / f"{number}{SHARED_SPEC}"
         descriptor = os.open(path, _CREATE_FLAGS, 0o600)
+        created = [path]
         try:
             os.fchown(descriptor, uid, uid)
             write_all(descriptor, spec)
+            if with_input:
+                os.mkfifo(self._input(number), 0o600)
+                created.append(self._input(number))
+            for suffix in (SHARED_RING, SHARED_STDIN) if with_input else (SHARED_RING,):
+                name = f"{number}{suffix}"
+                os.chown(self._execs / name, uid, uid)
+                os.link(self._execs / name, self._shared.directory / name)
+                created.append(self._shared.directory / name)
         except OSError:
-            # A partial file would keep its space, which the next exec needs.
-            with contextlib.suppress(OSError):
-                path.unlink()
+            # These files would keep their space, which the next exec needs.
+            for each in created:
+                with contextlib.suppress(OSError):
+                    each.unlink()
             raise
         finally:
             os.close(descriptor)
-        if with_input:
-            os.mkfifo(self._input(number), 0o600)
-        for suffix in (SHARED_RING, SHARED_STDIN) if with_input else (SHARED_RING,):
-            name = f"{number}{suffix}"
-            os.chown(self._execs / name, uid, uid)
-            os.link(self._execs / name, self._shared.directory / name)
 
     def _input(self, number: int) -> Path:
         return self._execs / f"{number}{SHARED_STDIN}"

@@ -244,10 +244,11 @@ class NamespaceRuntime(CgroupRuntime):
         directory = self._journal.directory(record.sandbox_id)
         with LaunchDescriptors() as descriptors:
             listener, disk = self._preallocated.take_directory(directory)
-            descriptors.log = open_log(directory / START_LOG)
             settings = [f"argument={SUPERVISOR.name}", "argument=supervise"]
             settings.append(f"argument={descriptors.add(listener)}")
             settings.append(self._prepare_disk(start, descriptors, disk))
+            # This can fail, so it comes after `descriptors` has taken the listener and the disk.
+            descriptors.log = open_log(directory / START_LOG)
             if self._cgroups is not None and not start.has_cgroup:
                 self._cgroups.create(RuntimeState(record).cgroup, cgroup_limits(limits))
             # Add the devices first, so that the user's volumes can be mounted over them.
@@ -420,7 +421,7 @@ class NamespaceRuntime(CgroupRuntime):
                 yield f"mount {path}", partial(unmount, path)
 
     async def close(self) -> None:
-        """Remove unused resources, and give up the user ids if no sandbox is left."""
+        """Remove unused resources, and give up the user ids that no sandbox uses."""
         await self._preallocated.close()
         await super().close()
 

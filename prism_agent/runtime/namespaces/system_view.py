@@ -87,8 +87,11 @@ class SystemView:
             _create_directory(cgroup_root / name, self.directory)
             # Programs look for a hierarchy of two controllers by the name of each.
             for controller in name.split(",") if "," in name else ():
-                if not (cgroup_root / controller).is_symlink():
-                    (cgroup_root / controller).symlink_to(name)
+                link = cgroup_root / controller
+                if not link.is_symlink():
+                    if link.is_dir():  # it had a hierarchy of its own before a reboot
+                        link.rmdir()
+                    link.symlink_to(name)
         for name in _DIRECTORIES:
             _create_directory(self.directory / name, self.directory)
         copies = {self.directory / name: content for name, content in _read_host_files()}

@@ -52,3 +52,15 @@ def test_a_machine_without_free_ids_says_how_to_get_some(tmp_path: Path, claims:
         start_agents()
     next(claims.iterdir()).unlink()
     assert IdRanges(owner(tmp_path, "new"), (), claims).take()
+
+
+def test_a_sandbox_of_another_runtime_does_not_keep_a_claim(tmp_path: Path, claims: Path) -> None:
+    path = owner(tmp_path, "one")
+    own = IdRanges(path, (), claims).take()
+    other = IdRanges(owner(tmp_path, "two"), (), claims).take()
+    restarted = IdRanges(path, (own, other), claims)
+    restarted.close()
+    assert (claims / str(own)).exists()
+    restarted.release(own)
+    restarted.close()
+    assert list(claims.iterdir()) == [claims / str(other)]

@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
@@ -17,6 +17,7 @@ from prism_agent.errors import StartError
 from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.runtime import cgroup_runtime
 from prism_agent.runtime.base import SandboxDisks
+from prism_agent.runtime.namespaces import runtime as namespaces
 from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
@@ -79,3 +80,41 @@ async def test_a_cancelled_start_waits_for_its_thread(
         may_continue.set()
     assert not ended_early
     assert starting.cancelled()
+
+
+async def test_a_start_without_a_log_closes_its_control_socket(
+    start: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "data/sandboxes/sb-1" / cgroup_runtime.START_LOG).mkdir(parents=True)
+    before = open_files()
+    with pytest.raises(StartError, match="Is a directory"):
+        await start()
+    assert open_files() <= before
+
+
+async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it would start the sandbox after the kill, with ids that are free again."""
+    launcher = Mock(first_id=0, has_ended=Mock(return_value=False))
+    resources = Mock(
+        take_launcher=Mock(return_value=launcher),
+        take_cgroup=Mock(return_value=""),
+        take_directory=lambda _: os.pipe(),
+    )
+    monkeypatch.setattr(namespaces, "PreallocatedResources", Mock(return_value=resources))
+    monkeypatch.setattr(namespaces, "SystemView", MagicMock())
+    monkeypatch.setattr(cgroup_runtime, "run_smoke_test", AsyncMock())
+    data = DataDirectory(tmp_path)
+    journal = Journal(data.sandboxes)
+    journal.directory("sb-1").mkdir(parents=True)
+    record = Record.unassigned("sb-1", "sb-1", "namespaces")
+    disks = SandboxDisks(MagicMock(), journal.directory("sb-1") / DISK)
+    runtime = NamespaceRuntime(data, journal, MagicMock())
+    assert (await runtime.probe(disks.image)).ready
+    with pytest.raises(StartError, match="was not created"):
+        await runtime.start(record, sandbox_pb2.SandboxSpec(), disks, NO_EDITS)
+    await runtime.kill(record)
+    journal.close()
+    data.close()
+    launcher.kill.assert_called_once()

@@ -41,3 +41,15 @@ def test_spec_that_does_not_fit_is_removed(tmp_path: Path) -> None:
         assert list(tmp_path.iterdir()) == []
     finally:
         unmount(tmp_path)
+
+
+def test_an_exec_that_cannot_be_put_leaves_no_files(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    (tmp_path / "1.ring").touch()
+    (shared / "1.in").touch()  # the last step fails
+    files = SharedFiles(SharedDirectory(shared, os.geteuid()), tmp_path)
+    with pytest.raises(FileExistsError):
+        files.put(1, b"spec", with_input=True)
+    assert {each.name for each in tmp_path.iterdir()} == {"shared", "1.ring"}
+    assert {each.name for each in shared.iterdir()} == {"1.in"}

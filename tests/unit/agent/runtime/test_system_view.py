@@ -1,6 +1,7 @@
 """The files of the node that a sandbox sees in /sys."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,3 +22,12 @@ def test_only_listed_files_of_the_current_processors_are_shown(
     system_view.SystemView(tmp_path, None).prepare()
     assert {str(path.relative_to(shown)) for path in shown.rglob("*") if path.is_file()} == listed
     assert not (shown / "cpu1").exists()
+
+
+def test_controllers_can_share_a_hierarchy_after_a_reboot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(system_view, "_HOST", tmp_path / "host")
+    for names in (["cpu", "cpuacct"], ["cpu,cpuacct"]):
+        system_view.SystemView(tmp_path, Mock(visible=Mock(return_value=names))).prepare()
+    assert (tmp_path / "sys/fs/cgroup/cpu").readlink() == Path("cpu,cpuacct")
