@@ -5,6 +5,7 @@ import logging
 import resource
 import socket
 import ssl
+from functools import partial
 from typing import Final
 
 from prism_daemon_base.grpc_server.connection import (
@@ -54,6 +55,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         #: Connections that are being opened, the oldest first.
         self._opening: dict[asyncio.Task[None], None] = {}
+        #: Sockets whose task has not begun, so that no transport owns them yet.
+        self._unowned: dict[ClientConnection, socket.socket] = {}
         self._retry: asyncio.TimerHandle | None = None
         self._next_warning_s = 0.0
 
@@ -63,14 +66,16 @@ class Listener:
         self._socket.listen(_BACKLOG)
         self._loop.add_reader(self._socket, self._accept)
 
-    def stop(self) -> None:
-        """Accept no more connections."""
+    async def stop(self) -> None:
+        """Accept no more connections, and close those that are being opened."""
         if self._retry is not None:
             self._retry.cancel()
         self._loop.remove_reader(self._socket)
         self._socket.close()
         for task in self._opening:
             task.cancel()
+        if self._opening:
+            await asyncio.wait(self._opening)
 
     @property
     def _anonymous_max(self) -> int:
@@ -97,11 +102,21 @@ class Listener:
             # Use the address from `accept`: the socket has no peer address after the client has
             # disconnected.
             connection = ClientConnection(self._clients, peer_of(client.family, address))
-            opening = self._open(client, connection)
-            task = self._loop.create_task(opening, name="accept a connection")
+            self._unowned[connection] = client
+            task = self._loop.create_task(self._open(connection), name="accept a connection")
             connection.opening = task
             self._opening[task] = None
-            task.add_done_callback(self._opening.pop)
+            task.add_done_callback(partial(self._end_opening, connection))
+
+    def _end_opening(self, connection: ClientConnection, task: asyncio.Task[None]) -> None:
+        """Clean up here, because a task that is cancelled before it begins runs no code."""
+        del self._opening[task]
+        if client := self._unowned.pop(connection, None):
+            client.close()
+        if task.cancelled():
+            # uvloop closes the socket, but does not notify the protocol, which may already have
+            # started.
+            connection.connection_lost(None)
 
     def _make_capacity(self) -> bool:
         """Return whether one more connection is allowed. If necessary, evict another connection."""
@@ -119,13 +134,13 @@ class Listener:
             )
         return self._clients.end_idle() or self._clients.evict_anonymous()
 
-    async def _open(self, client: socket.socket, connection: ClientConnection) -> None:
+    async def _open(self, connection: ClientConnection) -> None:
         encryption = self._encryption
         peer = connection.peer
         try:
             await self._loop.connect_accepted_socket(
                 lambda: connection,
-                client,
+                self._unowned.pop(connection),
                 ssl=encryption,
                 ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S if encryption else None,
             )
@@ -138,8 +153,3 @@ class Listener:
         except OSError as error:
             logger.debug("%s has disconnected: %s", peer, error)
             connection.connection_lost(error)
-        except asyncio.CancelledError:
-            # uvloop closes the socket, but does not notify the protocol, which may already have
-            # started.
-            connection.connection_lost(None)
-            raise

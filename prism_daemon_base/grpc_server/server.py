@@ -211,7 +211,7 @@ class RpcServer:
         if self._keepalive is not None:
             self._keepalive.cancel()
         while self._listeners:
-            self._listeners.pop().stop()
+            await self._listeners.pop().stop()
         for bound in self._sockets:
             bound.close()
         await self._clients.stop(grace_s)

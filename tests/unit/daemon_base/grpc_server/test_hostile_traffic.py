@@ -223,7 +223,7 @@ async def server() -> AsyncIterator[Server]:
         accepting = listener.Listener(bound, clients, None)
         accepting.start()
         yield Server(bound.getsockname()[1], clients)
-        accepting.stop()
+        await accepting.stop()
     await clients.stop(0)
 
 

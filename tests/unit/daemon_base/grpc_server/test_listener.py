@@ -33,7 +33,7 @@ def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.Mon
             silent[199].setblocking(False)
             async with asyncio.timeout(20):
                 assert await asyncio.get_running_loop().sock_recv(silent[199], 1) == b""
-            listener.stop()
+            await listener.stop()
             await clients.stop(0)
 
     uvloop.run(connect_many())
@@ -51,7 +51,22 @@ def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFi
             plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
             await until(lambda: "the client does not use TLS" in caplog.text)
         left = {**clients.anonymous_clients, **clients.connections}
-        listener.stop()
+        await listener.stop()
         assert not left
 
     uvloop.run(connect())
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_stop_closes_a_connection_at_each_stage_of_its_opening(iterations: int) -> None:
+    clients = Clients([], 1024)
+    bound = socket.create_server(("127.0.0.1", 0))
+    listener = Listener(bound, clients, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    listener.start()
+    with socket.create_connection(bound.getsockname()) as client:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listener.stop()
+        assert not clients.anonymous_clients
+        with contextlib.suppress(ConnectionResetError):  # if it was never accepted
+            assert client.recv(1, socket.MSG_DONTWAIT) == b""
