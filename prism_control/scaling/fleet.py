@@ -179,12 +179,16 @@ class Fleet:
         return sum(self._counts[group.name, state] for state in _RUNNING)
 
     def _can_reactivate(self, row: InstanceRow) -> bool:
-        """Return whether a machine is leaving, has a node, and the group's maximum lets it stay."""
+        """Return whether a machine is leaving, is usable, and the group's maximum lets it stay."""
         return (
             row.state is InstanceState.LEAVING
-            and row.name in self._views
+            and self._is_usable(row)
             and self._counts[row.group, InstanceState.WANTED] < self.groups[row.group].nodes_max
         )
+
+    def _is_usable(self, row: InstanceRow) -> bool:
+        """Return whether a machine has a node that is neither LOST nor drained by an operator."""
+        return row.name in self._views and not self._views[row.name].row.drain_ms
 
     def stop_empty(self) -> None:
         """Stop the machines that are leaving and empty, that never registered, or that are lost."""
@@ -443,7 +447,7 @@ class Fleet:
             wanted = self._members(group.name, InstanceState.WANTED)
             minimum = self.least(group)
             for row in self._members(group.name, InstanceState.LEAVING):
-                if len(wanted) < minimum and row.name in self._views:
+                if len(wanted) < minimum and self._is_usable(row):
                     self.set(row, InstanceState.WANTED, f"the group has at least {minimum} now")
                     wanted.append(row)
             if group.name not in self._unavailable:

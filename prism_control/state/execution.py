@@ -27,6 +27,7 @@ from prism_control.state import (
     volume_handlers,
 )
 from prism_control.state.commands import Command
+from prism_control.state.events import NodeRemoved, ProjectRemoved, VolumeChanged, VolumeRemoved
 from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
@@ -164,8 +165,8 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     ReencryptSecret: secret_handlers.reencrypt,
     RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
 }
-#: For each command: the list of the API that it changes; see `Machine.list_changes`.
-CHANGED_LIST_BY_COMMAND: Final[dict[type, str]] = {
+#: By type of command or event: the list of the API that changes; see `Machine.list_changes`.
+CHANGED_LIST_BY_TYPE: Final[dict[type, str]] = {
     commands.RegisterNode: "images",
     commands.LoseNode: "images",
     commands.ReviveNode: "images",
@@ -174,17 +175,18 @@ CHANGED_LIST_BY_COMMAND: Final[dict[type, str]] = {
     PutCopy: "images",
     RemoveNames: "images",
     FinishUpload: "images",
+    NodeRemoved: "images",
     PutToken: "tokens",
     RemoveToken: "tokens",
+    ProjectRemoved: "tokens",
     CreateProject: "projects",
     UpdateProject: "projects",
     DeleteProject: "projects",
     PutRegions: "projects",
     RegionAccess: "projects",
     LeaveRegions: "projects",
-    CreateVolume: "volumes",
-    RemoveVolume: "volumes",
-    FinishMove: "volumes",
+    VolumeChanged: "volumes",
+    VolumeRemoved: "volumes",
 }
 
 

@@ -62,6 +62,8 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
         token: Digest of the token with which the agent has joined.
         authority: Fingerprint of the authority that has signed its certificate.
         register_ms: Deadline for the agent's registration; 0 means that the agent has registered.
+        was_locked_out: A node of this name was removed. If the agent does not register, the name
+            is locked again.
     """
 
     name: str
@@ -69,6 +71,7 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
     token: bytes = b""
     authority: str = ""
     register_ms: int = 0
+    was_locked_out: bool = False
 
 
 class PutJoinToken(Struct, frozen=True, array_like=True, gc=False, tag=70):
@@ -133,6 +136,13 @@ class JoinTable:
     def _unregistered(self) -> list[Admission]:
         return [each for each in self.admissions.values() if each.register_ms]
 
+    def _withdraw(self, admission: Admission) -> None:
+        """Remove the admission of an agent that has not registered."""
+        if admission.was_locked_out:
+            self.admissions[admission.name] = Admission(admission.name)
+        else:
+            del self.admissions[admission.name]
+
     def put(self, command: PutJoinToken, now_ms: int) -> Applied | Refused:
         """Add a token, and remove those that have expired or that it replaces."""
         new = command.token
@@ -153,7 +163,7 @@ class JoinTable:
             self.tokens.pop(digest, None)
         for each in self._unregistered():
             if each.token in command.digests:
-                del self.admissions[each.name]
+                self._withdraw(each)
         return Applied()
 
     def admit(
@@ -188,13 +198,17 @@ class JoinTable:
             )
         for each in self._unregistered():
             if each.register_ms <= now_ms:
-                del self.admissions[each.name]
+                self._withdraw(each)
         if len(self._unregistered()) >= JOIN_TOKENS_MAX:
             text = f"{JOIN_TOKENS_MAX} agents have joined, but not registered: try again later"
             return Refused(RefusalKind.WRONG_STATE, text)
         if token.member:
             self.tokens[token.digest] = replace(token, used_by=new.id)
-        self.admissions[new.name] = replace(new, register_ms=now_ms + REGISTRATION_TIMEOUT_MS)
+        self.admissions[new.name] = replace(
+            new,
+            register_ms=now_ms + REGISTRATION_TIMEOUT_MS,
+            was_locked_out=known is not None and (known.was_locked_out or not known.id),
+        )
         return Applied()
 
     def lock_out(self, name: str) -> None:

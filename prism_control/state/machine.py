@@ -22,7 +22,7 @@ from prism_control.state import (
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
-from prism_control.state.execution import CHANGED_LIST_BY_COMMAND, execute, find_request
+from prism_control.state.execution import CHANGED_LIST_BY_TYPE, execute, find_request
 from prism_control.state.histories import HistoryTable
 from prism_control.state.joining import JoinTable
 from prism_control.state.limit_uses import limit_uses
@@ -114,8 +114,8 @@ class Machine:
         events: list[Event] = []
         tables.events = events
         results = tuple([execute(tables, item) for item in proposal.items])
-        for kind in {type(item) for item in proposal.items} & CHANGED_LIST_BY_COMMAND.keys():
-            self.list_changes[CHANGED_LIST_BY_COMMAND[kind]] = index
+        for kind in {*map(type, proposal.items), *map(type, events)} & CHANGED_LIST_BY_TYPE.keys():
+            self.list_changes[CHANGED_LIST_BY_TYPE[kind]] = index
         tables.ring.extend(events)
         tables.compact(_COMPACT_MIN + 2 * (len(events) + len(results)))
         return results, events

@@ -209,6 +209,9 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
             return False
     elif known.state in (InstanceState.ENDING, change.state):
         return False
+    elif change.state is InstanceState.WANTED and node is not None and node.drain_ms:
+        # Only an operator may end a drain.
+        return False
     tables.instances[change.name] = replace(known, state=change.state, change_ms=tables.now_ms)
     if node is not None:
         cordoned = change.state is not InstanceState.WANTED

@@ -84,7 +84,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             text = f"{command.name} does not belong to node group {group.name!r} any more"
             return Refused(RefusalKind.WRONG_STATE, text, "name")
     if holder is not None and holder is not previous:
-        tables.drop_node(holder)
+        give_up(tables, holder)
     _drop_old_lost_nodes(tables, command.node_id)
     # An agent chooses its own id, and perhaps its name. Changing either must not end a cordon.
     earlier_rows = [each for each in (previous, holder) if each is not None]
@@ -357,4 +357,4 @@ def _drop_old_lost_nodes(tables: Tables, node_id: str) -> None:
         is_old = node.state is NodeState.LOST and node.last_seen_ms < horizon
         is_kept = node.cordoned or node.name in tables.joining.admissions
         if is_old and not is_kept and node.id != node_id and not has_last_log(tables, node):
-            tables.drop_node(node)
+            give_up(tables, node)

@@ -410,3 +410,17 @@ def test_waiting_sandboxes_do_not_bring_back_nodes_above_the_maximum(nodes_max):
     fleet.run(create("new"))
     assert fleet.plan(1000) == {}
     assert "the node group cpu cannot grow" in fleet.driver.sandbox("new").message
+
+
+@pytest.mark.parametrize("nodes_min", [0, 1])
+def test_a_leaving_node_that_an_operator_drains_is_not_taken_back(nodes_min):
+    fleet = Fleet(group())
+    fleet.grow_for("s0")
+    (row,) = fleet.driver.machine.instances()
+    fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", LEAVING),)))
+    fleet.run(c.DrainNode(row.name, 10 * MINUTE))
+    fleet.run(PutNodeGroup(group(nodes_min=1), is_new=False) if nodes_min else create("s1"))
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+    assert sorted(fleet.states()) == [WANTED, LEAVING], "a new machine starts"
+    fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", WANTED),)))
+    assert fleet.driver.machine.node(row.name).drain_ms, "an earlier decision does not end it"

@@ -7,11 +7,13 @@ import pytest
 from prism_control.state import commands as c
 from prism_control.state.joining import (
     GROUP_ADMISSION,
+    REGISTRATION_TIMEOUT_MS,
     Admission,
     AdmitAgent,
     JoinTable,
     JoinToken,
     PutJoinToken,
+    RemoveJoinTokens,
 )
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
@@ -139,3 +141,18 @@ def test_a_certificate_of_a_machine_ends_when_it_leaves_its_group() -> None:
     later = {"cpu-1": Mock(admission=f"{GROUP_ADMISSION}2")}
     assert JoinTable().admits("cpu-1", f"{GROUP_ADMISSION}2", later, 0)
     assert not JoinTable().admits("cpu-1", f"{GROUP_ADMISSION}1", later, 0)
+
+
+@pytest.mark.parametrize("is_revoked", [True, False])
+def test_a_removed_name_stays_locked_if_its_next_agent_never_registers(is_revoked: bool) -> None:
+    driver = Driver()
+    driver.run(certified(""), c.RemoveNode("w", force=True))
+    join(driver, "first", b"t1")
+    join(driver, "second", b"t1")
+    if is_revoked:
+        driver.run(RemoveJoinTokens((b"t1",)))
+    else:
+        driver.run(AdmitAgent(Admission("other", "k", b"t1")), after_ms=REGISTRATION_TIMEOUT_MS)
+    assert not any(driver.machine.admits("w", key) for key in ("", "first", "second"))
+    join(driver, "third", b"t2")
+    assert driver.machine.admits("w", "third")

@@ -12,6 +12,7 @@ from prism_control.state.events import EventRing, NodeRemoved
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.nodes import NodeState
+from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.results import Assigned, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss, ResourceAmounts
 from tests.rigs.state_builders import (
@@ -360,3 +361,11 @@ def test_a_refusal_is_stored_for_its_request_id(driver):
     refused = driver.run_one(create("s2", "r2", name="name-s1"))
     driver.run(c.DeleteSandbox("", b"", "s1"))
     assert driver.run_one(create("s2", "r2", name="name-s1")) == refused
+
+
+def test_lists_change_with_the_removal_of_a_node_or_a_project(driver):
+    driver.run(register("n1"), CreateProject("r1", "team", NO_QUOTA, 1))
+    driver.run(c.RemoveNode("n1", force=True))
+    assert driver.machine.list_changes["images"] == driver.machine.applied_index
+    driver.run(DeleteProject("team"))
+    assert driver.machine.list_changes["tokens"] == driver.machine.applied_index

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
+from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject, Quota
 from prism_control.state.results import Applied, Assigned, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss, VolumeMount
@@ -156,3 +159,14 @@ def test_network_and_other_volumes_cannot_be_combined_or_confused() -> None:
     assert ", which is not on network storage" in refusal(driver.run_one(on_network("own")))[1]
     moving = create("s1", volumes=mounts("own"), on_node_loss=OnNodeLoss.RESCHEDULE)
     assert "their files are on its node" in refusal(driver.run_one(moving))[1]
+
+
+@pytest.mark.parametrize(("name", "after_ms"), [("name-n1", 0), ("other", LOST_NODE_KEPT_MS + 1)])
+def test_build_caches_go_with_a_lost_node_that_is_replaced_or_old(name: str, after_ms: int) -> None:
+    driver = Driver()
+    driver.run(register("n1"), create("s1", volumes=mounts("data", "build-cache-" + "1" * 24)))
+    driver.place("s1", "n1")
+    driver.run(c.LoseNode("n1", "i1", 0), c.DeleteSandbox("", b"", "s1"))
+    driver.run(register("n2", name=name), after_ms=after_ms)
+    assert driver.machine.node("n1") is None
+    assert [row.name for row in driver.machine.volumes()] == ["data"]
