@@ -19,8 +19,14 @@ from prism_contract.limits import MIB
 
 #: Archives are read in pieces of this size. The decompressed size is checked for each piece.
 _READ_BYTES: Final = 1 * MIB
-#: The first bytes of files of gzip, bzip2, xz and zstd.
-_COMPRESSION_MAGICS: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
+#: The first bytes of files of gzip, bzip2, xz, zstd and pzstd.
+_COMPRESSION_MAGICS: Final = (
+    b"\x1f\x8b",
+    b"BZh",
+    b"\xfd7zXZ",
+    b"\x28\xb5\x2f\xfd",
+    b"\x50\x2a\x4d\x18",
+)
 
 
 def read_part(file: IO[bytes], position: int, size: int) -> Generator[bytes, None, None]:

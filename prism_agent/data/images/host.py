@@ -317,7 +317,8 @@ def _unreadable(directory: str, names: list[str]) -> list[str]:
         except OSError:
             excluded.append(name)
             continue
-        if not mode & 0o004 or not (path.is_file() or path.is_dir()):
+        needed = stat.S_IROTH | (stat.S_IXOTH if stat.S_ISDIR(mode) else 0)
+        if mode & needed != needed or not (path.is_file() or path.is_dir()):
             excluded.append(name)
     return excluded
 

@@ -179,11 +179,12 @@ def add_layer(base: dict[str, Any], digest: str) -> dict[str, Any]:
     """Return the configuration of an image with one more layer, which a commit has made."""
     created = datetime.now(UTC).isoformat()
     step = {"created": created, "created_by": "prismctl sandbox commit"}
+    history = base.get("history")  # `parse_config` has not checked it
     return {
         **base,
         "created": created,
         "rootfs": {"type": "layers", "diff_ids": [*base["rootfs"]["diff_ids"], digest]},
-        "history": [*(base.get("history") or ()), step],
+        "history": [*history, step] if isinstance(history, list) else [step],
     }
 
 

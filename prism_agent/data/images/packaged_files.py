@@ -53,7 +53,7 @@ def _checksum(path: Path) -> str:
         if not stat.S_ISREG(mode) or not mode & stat.S_IROTH:
             return ""
         return hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest()
-    except (FileNotFoundError, PermissionError):  # an agent without root cannot enter its directory
+    except OSError:  # for example, an agent without root cannot enter its directory
         return ""
 
 

@@ -15,7 +15,7 @@ They are read from the TOML file of `prism-agent --registries`:
     insecure = true
 """
 
-import os
+import ssl
 import tomllib
 from ipaddress import ip_address
 from pathlib import Path
@@ -124,14 +124,23 @@ def read_registries(path: Path) -> Registries:
     except (OSError, ValueError) as error:
         raise StartupError(f"{_FLAG}: {path}: {error}") from None
     for name, settings in registries.registry.items():
+        if "/" in name:  # only a mirror can have a path
+            raise StartupError(
+                f"{_FLAG}: {path}: {name} is not the address of a registry: use HOST[:PORT]"
+            )
         for address in (name, *settings.mirrors):
             _, port = split_registry(address.split("/")[0])
             if "//" in address or not address.isprintable() or " " in address or port > PORT_MAX:
                 raise StartupError(
                     f"{_FLAG}: {path}: {address} is not the address of a registry: use HOST[:PORT]"
                 )
-        if settings.ca and not os.access(settings.ca, os.R_OK):
-            raise StartupError(f"{_FLAG}: {path}: ca: {settings.ca} cannot be read")
+        if settings.ca:
+            try:
+                ssl.create_default_context(cafile=settings.ca)
+            except (OSError, ValueError) as error:
+                raise StartupError(
+                    f"{_FLAG}: {path}: ca: {settings.ca} cannot be read: {error}"
+                ) from None
     for network in registries.networks:
         try:
             parse_cidr(network, "networks")

@@ -1,6 +1,7 @@
 """An image in its registry: finds its manifest, and reads its layers."""
 
 import contextlib
+import hashlib
 import logging
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -20,7 +21,6 @@ from prism_agent.data.images.manifests import (
     Descriptor,
     Manifest,
     choose_manifest,
-    digest_of,
     parse_config,
     parse_manifest,
 )
@@ -116,7 +116,8 @@ def _read_manifest(client: RegistryClient, name: OwnedName, tag: str) -> Manifes
         raise ImageNotFoundError(
             f"image {name}: the registry does not have it: check the name and the tag"
         )
-    if tag.startswith("sha256:") and digest_of(data) != tag:
+    algorithm, _, digest = tag.partition(":")  # only a digest has a colon
+    if digest and hashlib.new(algorithm, data).hexdigest() != digest:
         raise damaged_image_error(name, "its manifest has another digest")
     try:
         return parse_manifest(data)

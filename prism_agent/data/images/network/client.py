@@ -301,7 +301,11 @@ class RegistryClient:
         self, method: str, path: str, data: _Body, headers: dict[str, str]
     ) -> Iterator["Response | None"]:
         """Send a request, and return the response; None for 404. It logs in if necessary."""
-        origin = f"{self._find_scheme()}://{self._host}/"
+        scheme = self._find_scheme()
+        origin = f"{scheme}://{self._host}/"
+        # A registry builds its upload addresses from the Host header, which has the canonical form.
+        host = self._host.lower().removesuffix(":443" if scheme == "https" else ":80")
+        origins = (origin, f"{scheme}://{host}/")
         try:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
@@ -309,14 +313,14 @@ class RegistryClient:
             # A stream cannot be sent again. The earlier POST that started the upload has already
             # authenticated.
             for may_log_in in (not isinstance(data, Iterator), False):
-                if self._authorization and address.startswith(origin):
+                if self._authorization and address.startswith(origins):
                     headers = {**headers, "Authorization": self._authorization}
                 with self._transport.open(method, address, headers, data) as response:
                     if response.is_success or response.status_code == 404:
                         yield response if response.is_success else None
                         return
                     challenge = response.headers.get("WWW-Authenticate", "")
-                    is_challenge = response.status_code == 401 and address.startswith(origin)
+                    is_challenge = response.status_code == 401 and address.startswith(origins)
                     if not is_challenge or not may_log_in or not self._log_in(challenge):
                         raise self._refused(response)
         except (OSError, ValueError) as error:
@@ -336,7 +340,10 @@ class RegistryClient:
                 except ssl.SSLError:
                     self._scheme = "http"
                 except (OSError, ValueError) as error:
-                    raise self._unreachable(error) from None
+                    has_port = ":" in self._address.rpartition("]")[2]
+                    if has_port or not isinstance(error, ConnectionRefusedError):
+                        raise self._unreachable(error) from None
+                    self._scheme = "http"  # port 443 is closed, but port 80 may be open
             self._scheme = self._scheme or "https"
             return self._scheme
 

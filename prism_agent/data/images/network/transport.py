@@ -98,9 +98,10 @@ class Transport:
                     if not redirects_left or not response.has_redirect_location:
                         yield response
                         return
-                # Registries redirect to storage services, which must not get the credentials.
-                headers = {key: headers[key] for key in headers if key.lower() != "authorization"}
                 target = request.url.join(response.headers["Location"])
+                if (target.scheme, target.netloc) != (first.url.scheme, first.url.netloc):
+                    # Registries redirect to storage services, which must not get the credentials.
+                    headers = {it: headers[it] for it in headers if it.lower() != "authorization"}
                 request = httpx2.Request(method, target, headers=_HEADERS | headers)
         except (httpx2.InvalidURL, httpcore2.ProtocolError) as error:
             raise ValueError(str(error)) from None

@@ -86,9 +86,10 @@ def test_directories_of_a_container_are_copied_once_for_each_version(
 
 
 @pytest.mark.parametrize("name", ["security/key", "apt/keyrings/key", "apt/sources.list"])
-def test_files_in_private_directories_are_not_copied(etc: Path, name: str) -> None:
+@pytest.mark.parametrize("mode", [0o700, 0o744])
+def test_files_in_private_directories_are_not_copied(etc: Path, name: str, mode: int) -> None:
     write(etc / name)
-    (etc / name.partition("/")[0]).chmod(0o700)
+    (etc / name.partition("/")[0]).chmod(mode)
     assert not (build(etc) / "etc" / name).exists()
 
 

@@ -39,3 +39,11 @@ def test_only_unchanged_files_and_links_to_them_are_found(tmp_path: Path) -> Non
     for name in ("one", "own", "four"):
         (etc / "on" / name).symlink_to(f"../d/{name}")
     assert find_packaged_files(etc, *records) == {"d/one", "d/two", "d/three", "on/one", "on/two"}
+
+
+def test_a_file_in_the_place_of_a_package_s_directory_is_no_error(tmp_path: Path) -> None:
+    etc = tmp_path / "etc"
+    records = install(etc, one="1")
+    (etc / "d").rename(tmp_path / "old")
+    (etc / "d").touch()
+    assert find_packaged_files(etc, *records) == set()

@@ -102,6 +102,8 @@ def test_only_loopback_registries_work_without_tls() -> None:
         ("[registry", "Expected"),
         ('[registry."https://x.example"]', "HOST"),
         ('[registry."x.example"]\nca = "/missing.pem"', "/missing.pem"),
+        ('[registry."x.example"]\nca = "/dev/null"', "/dev/null"),
+        ('[registry."x.example/team"]', "HOST"),
         ('[registry."localhost:70000"]', "PORT"),
         ('networks = ["10.1.0.1/16"]', "10.1.0.0/16"),
         ('networks = ["127.0.0.0/8"]', "localhost:5000"),

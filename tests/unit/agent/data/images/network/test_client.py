@@ -2,6 +2,8 @@
 
 import contextlib
 import gzip
+import hashlib
+import socket
 import subprocess
 import sys
 
@@ -9,7 +11,10 @@ import pytest
 
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
+from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.network.client import RegistryClient
+from prism_agent.data.images.registries import Registries, RegistrySettings
+from prism_agent.data.images.remote import RegistryReader
 from tests.rigs.registry import open_registries
 from tests.unit.agent.data.images.servers import Internal, Server, run_server
 
@@ -42,6 +47,66 @@ def test_a_redirect_gets_neither_the_token_nor_cookies() -> None:
         assert client_of(registry, storage).read_manifest_or_index("1") == b"manifest"
     assert not {"authorization", "cookie"} & {*received}
     assert "transfer-encoding" not in received  # S3 refuses that
+
+
+class _WithLogin(Internal):
+    """Needs a login for each request. Its addresses come from the Host header, as is usual."""
+
+    def do_GET(self) -> None:
+        self._read_body()
+        if not self.headers["Authorization"]:
+            self.answer(401, WWW_Authenticate="Basic")
+        elif self.path.endswith("/moved"):
+            self.answer(307, Location="1")
+        elif self.command == "GET":
+            self.answer(200, "manifest")
+        else:
+            self.answer(202, Location=f"http://{self.headers['Host']}/upload")
+
+    do_POST = do_PATCH = do_PUT = do_GET  # noqa: N815
+
+
+def client_with_login(address: str) -> RegistryClient:
+    """Return a client of a registry that may use plain HTTP."""
+    credentials = Credentials(None)
+    credentials.set_logins([(address, "user", "password")])
+    registries = Registries(registry={address: RegistrySettings(insecure=True)})
+    return RegistryClient(address, "app", credentials, registries)
+
+
+def test_a_redirect_within_the_registry_keeps_the_login() -> None:
+    with run_server(_WithLogin) as registry:
+        assert client_with_login(registry.address).read_manifest_or_index("moved") == b"manifest"
+
+
+@pytest.mark.parametrize("address", ["registry.test", "registry.test:80", "Registry.test:80"])
+def test_push_to_a_registry_on_the_default_port_of_http(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = socket.create_connection
+
+    def only_port_80(target: tuple[str, int], timeout_s: float) -> socket.socket:
+        if target[1] != 80:
+            raise ConnectionRefusedError
+        return connect(("127.0.0.1", registry.server_port), timeout_s)
+
+    monkeypatch.setattr(socket, "create_connection", only_port_80)
+    with run_server(_WithLogin) as registry:
+        assert client_with_login(address).upload([b"data"]).size == 4
+
+
+@pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
+def test_a_manifest_must_have_the_digest_in_the_reference(algorithm: str) -> None:
+    class Constant(Internal):
+        def do_GET(self) -> None:
+            self.answer(200, "{}")
+
+    with run_server(Constant) as registry:
+        reader = RegistryReader(Credentials(None), open_registries(registry.address).registries)
+        for data, problem in ((b"other", "another digest"), (b"{}", "no configuration")):
+            digest = f"{algorithm}:{hashlib.new(algorithm, data).hexdigest()}"
+            with pytest.raises(ImageError, match=problem):
+                reader.find(OwnedName.parse(f"{registry.address}/app@{digest}"))
 
 
 def test_endless_redirects_end() -> None:
