@@ -26,6 +26,7 @@ from prism_contract.threads import start_in_thread
 from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.listening import anonymous_connections_max, listen
 from prism_daemon_base.log_writer import lost_lines
+from prism_daemon_base.sockets import accept_connection
 
 logger = logging.getLogger(__name__)
 
@@ -178,7 +179,7 @@ class MetricsServer:
         listener.listen(_BACKLOG)
         while True:
             try:
-                connection, (host, *_) = await asyncio.get_running_loop().sock_accept(listener)
+                connection, (host, *_) = await accept_connection(listener)
             except OSError:
                 await asyncio.sleep(_RETRY_S)
                 continue
@@ -188,7 +189,6 @@ class MetricsServer:
             task = tasks.create_task(self._serve(client))
             self._clients[task] = client
             task.add_done_callback(partial(self._close, client))
-            await asyncio.sleep(0)  # `sock_accept` does not wait while there are connections
 
     def _evict(self) -> None:
         """End the oldest connection of the host that has most, if possible one without request."""

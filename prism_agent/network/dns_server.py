@@ -18,9 +18,9 @@ from prism_agent.network.connection_log import DnsLog
 from prism_agent.network.namespace import has_ipv6
 from prism_agent.network.parsers.process import prepare_parsers, run_parser
 from prism_agent.network.policy import DNS_ADDRESS, Policy
-from prism_agent.network.proxy.control_channel import wait_until_ready
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address
+from prism_daemon_base.sockets import wait_until_ready
 
 if TYPE_CHECKING:
     # Imported when the first sandbox needs DNS, because most agents never do.

@@ -18,6 +18,7 @@ from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
 from prism_daemon_base.listening import anonymous_connections_max
+from prism_daemon_base.sockets import accept_connection
 
 logger = logging.getLogger(__name__)
 
@@ -141,10 +142,9 @@ async def _accept_gateway(connection: socket.socket) -> Endpoint:
 async def _accept(listener: socket.socket) -> socket.socket:
     while True:
         try:
-            client, _ = await asyncio.get_running_loop().sock_accept(listener)
+            client, _ = await accept_connection(listener)
         except OSError as error:
             logger.warning("cannot accept a connection to a port: %s", error.strerror)
             await asyncio.sleep(_RETRY_S)
         else:
-            client.setblocking(False)
             return client

@@ -2,14 +2,14 @@
 
 import asyncio
 import socket
-from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
 
 from prism_agent.network.proxy.headers import HTTPS_PORT
 from prism_contract.downloads import Mode
+from prism_daemon_base.sockets import wait_until_ready
 
 #: Large enough for the certificate and host names of a sandbox with the maximum number of secrets.
 _MESSAGE_BYTES_MAX: Final = 192 * 1024
@@ -173,23 +173,3 @@ class Channel:
             if not data:
                 raise EOFError
             return _decoder.decode(data), socket.socket(fileno=files[0]) if files else None
-
-
-async def wait_until_ready(
-    end: socket.socket, add: Callable[..., Any], remove: Callable[[socket.socket], Any]
-) -> None:
-    """Wait until a socket is ready.
-
-    `add` and `remove` are the event loop's methods for readers or for writers.
-    """
-    ready = asyncio.get_running_loop().create_future()
-
-    def set_ready() -> None:
-        if not ready.done():
-            ready.set_result(None)
-
-    add(end, set_ready)
-    try:
-        await ready
-    finally:
-        remove(end)

@@ -9,7 +9,7 @@ import re
 import socket
 from typing import Final
 
-from prism_agent.network.proxy.control_channel import wait_until_ready
+from prism_daemon_base.sockets import wait_until_ready
 
 #: The size of a TLS record with its header. An HTTP request must name its host within as many
 #: bytes.

@@ -35,7 +35,6 @@ from prism_agent.network.proxy.control_channel import (
     OpenLink,
     PutSecret,
     Serve,
-    wait_until_ready,
 )
 from prism_agent.network.proxy.downloads import DownloadExchange, Site
 from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Exchange, HttpStream
@@ -55,6 +54,7 @@ from prism_contract.numerals import parse_integer
 from prism_daemon_base.confinement import calls
 from prism_daemon_base.confinement.rights import Rights, confine
 from prism_daemon_base.process import raise_open_files_limit
+from prism_daemon_base.sockets import accept_connection
 
 logger = logging.getLogger(__name__)
 
@@ -228,7 +228,7 @@ class Proxy:
                                 await has_ended.wait()
                     await wait_for_turn()
                     try:
-                        program = await _next_connection(listener)
+                        program, _ = await accept_connection(listener)
                     except OSError:
                         await asyncio.sleep(_ACCEPT_PAUSE_S)
                         continue
@@ -415,17 +415,6 @@ class Proxy:
 def _close_after(task: asyncio.Task[None], file: socket.socket) -> None:
     """Close a socket when its task ends. A task that is cancelled before it starts runs no code."""
     task.add_done_callback(lambda _: file.close())
-
-
-async def _next_connection(listener: socket.socket) -> socket.socket:
-    """Accept a connection. `sock_accept` of asyncio can leave one open when it is cancelled."""
-    loop = asyncio.get_running_loop()
-    while True:
-        with contextlib.suppress(BlockingIOError):
-            program, _ = listener.accept()
-            program.setblocking(False)
-            return program
-        await wait_until_ready(listener, loop.add_reader, loop.remove_reader)
 
 
 async def _accept(

@@ -1,6 +1,5 @@
 """Forwards a TCP connection to a port of gVisor's own network stack."""
 
-import asyncio
 import contextlib
 import os
 import socket
@@ -9,6 +8,7 @@ from collections.abc import Callable, Iterator
 from prism_agent.guest.supervisor import protocol
 from prism_agent.runtime.framed_forward import FramedForward
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory
+from prism_daemon_base.sockets import accept_connection
 
 
 class SupervisedForward(FramedForward):
@@ -34,8 +34,7 @@ class SupervisedForward(FramedForward):
     async def _reach_supervisor(self, port: int) -> socket.socket:
         with self._listener() as listener:
             self._request_forward(self._number, port)
-            connection, _ = await asyncio.get_running_loop().sock_accept(listener)
-        connection.setblocking(False)
+            connection, _ = await accept_connection(listener)
         return connection
 
     @contextlib.contextmanager
