@@ -174,6 +174,8 @@ class Compactor:
         except DiskFullError as error:
             logger.error("the log could not be compacted to %d: %s", meta.index, error)
             self._retry_at = time.monotonic() + _RETRY_S
+            # Nothing refers to the file, and the log needs its space.
+            await run_in_thread(self._snapshots.delete, meta.index)
             return
         self._core.snapshot_saved(meta)
         self._core.compact(first_kept - 1)

@@ -112,6 +112,7 @@ class Driver:
         #: Functions to call with the core in the next loop iteration, and their results.
         self._core_calls: list[tuple[Callable[[Core], object], asyncio.Future[object]]] = []
         self._transfers: list[asyncio.Future[bool]] = []
+        self._has_stopped = False
         self._published_configuration = (core.configuration, core.is_configuration_final)
         #: Called with each configuration that comes into force.
         self.on_configuration: Callable[[Configuration], None] = lambda _: None
@@ -210,8 +211,11 @@ class Driver:
         """Call `function(core)` in the next loop iteration, when the core may be changed.
 
         Raises:
-            Whatever `function` raises.
+            StoppingError: The member is stopping; `function` was not called.
+            Exception: Whatever `function` raises.
         """
+        if self._has_stopped:
+            raise StoppingError("this control node is stopping", retry_after_s=0.5)
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._core_calls.append((function, future))
         self._wake.set()
@@ -220,9 +224,12 @@ class Driver:
     async def change_members(self, change: ConfigurationChange) -> None:
         """Change the configuration; return once the new one is committed and no longer joint.
 
+        If this member loses leadership after the joint configuration is committed, the call returns
+        earlier, and the next leader completes the change.
+
         Raises:
-            NotLeaderError, InvalidRequestError, NotReadyError: Nothing was proposed.
-            OutcomeUnknownError: This member lost leadership before the change was complete.
+            NotLeaderError, InvalidRequestError, NotReadyError, StoppingError: Nothing was proposed.
+            OutcomeUnknownError: This member lost leadership or stopped during the change.
         """
         index, term = await self.call_core(
             lambda core: (core.propose_configuration(change), core.term)
@@ -235,6 +242,8 @@ class Driver:
                 raise OutcomeUnknownError(
                     "leadership was lost before the change of control nodes was complete"
                 )
+            if self._has_stopped:
+                raise OutcomeUnknownError("this control node is stopping; the outcome is unknown")
             await self.changed.wait()
         if self._core.log.term_at(index) not in (term, None):
             # Another leader has replaced the entry at this index.
@@ -251,6 +260,10 @@ class Driver:
         transfer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def begin(core: Core) -> None:
+            # The core may have ended a transfer whose result is not delivered yet. That result must
+            # not answer this call.
+            if self._transfers and core.replication is not None:
+                raise NotReadyError("another leadership transfer is in progress")
             core.transfer(to)
             self._transfers.append(transfer)
 
@@ -281,6 +294,8 @@ class Driver:
                     # A finished snapshot must be handled even when the core returns no Ready.
                     await self._compactor.run(tasks)
         finally:
+            self._has_stopped = True
+            self.changed.notify()
             self._reads.close()
             self._fail_core_calls()
             self._proposals.fail_all(
@@ -313,7 +328,7 @@ class Driver:
             self._core.tick()
         self._core.tick()
         if self.stalled:
-            logger.info("the disk responds again")
+            logger.info("Raft makes progress again")
             self.stalled = False
             self.changed.notify()
 
@@ -328,7 +343,11 @@ class Driver:
             is_alone = len(self._core.configuration.voters) < 2
             if is_alone or self.stalled:
                 continue
-            logger.error("the disk has not responded for %.1f s", late_s)
+            logger.error(
+                "Raft has made no progress for %.1f s: the disk is full or does not respond, or a "
+                "large snapshot is being loaded",
+                late_s,
+            )
             self.stalled = True
             self._proposals.fail_all(
                 OutcomeUnknownError(

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 import google_crc32c
 
-from prism_contract.numerals import parse_integer
+from prism_contract.numerals import is_integer, parse_integer
 from prism_control.storage.errors import CorruptStoreError
 from prism_control.storage.incoming import IncomingSnapshot, SnapshotIdentity
 from prism_daemon_base.files import sync_directory
@@ -126,9 +126,15 @@ class SnapshotStore:
                 be waiting for the Raft core to install it.
         """
         for path in self._path.glob("*.snapshot"):
+            if not is_integer(path.stem):
+                continue
             index = parse_integer(path.stem)
             if index < current or (newer and index > current):
                 path.unlink(missing_ok=True)
+
+    def delete(self, index: int) -> None:
+        """Delete the snapshot at log index `index`, if it exists."""
+        self.file(index).unlink(missing_ok=True)
 
     def read(self, index: int) -> Iterator[bytes]:
         """Yield the chunks of the snapshot at log index `index`.

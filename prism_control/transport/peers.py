@@ -82,7 +82,7 @@ class PeerLink:
         self._stream: OutgoingStream | None = None
         self.connected = False
         self._reconnect = asyncio.Event()
-        #: The error message if the peer refuses this member, for status output; else empty.
+        #: The error message if the peer refuses this member, for status output; else None.
         self.refusal: str | None = None
 
     def send(self, message: Message) -> None:
@@ -125,7 +125,6 @@ class PeerLink:
             self._reconnect.clear()
             try:
                 await self._run_stream()
-                backoff_s = limits.RECONNECT_MIN_S
             except grpc.aio.AioRpcError as error:
                 self._log_failure(error)
             finally:
@@ -133,6 +132,7 @@ class PeerLink:
                 self._reset()
             raise_if_cancelled()
             if was_connected:
+                backoff_s = limits.RECONNECT_MIN_S
                 self._disconnected(self._hello.receiver)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s * random.uniform(0.8, 1.2)):  # noqa: S311

@@ -218,19 +218,21 @@ async def receive_snapshot(
     sender = check_hello(first.hello)
     meta = wire.decode_snapshot_meta(first.meta)
     identity = SnapshotIdentity(meta.index, meta.term, first.size_bytes, first.file_crc32c)
-    incoming = await run_in_thread(store.receive, identity)
     try:
-        await _write_chunk(first, incoming.write)
-        async for request in requests:
-            await _write_chunk(request, incoming.write)
-        await run_in_thread(store.finish, incoming)
+        incoming = await run_in_thread(store.receive, identity)
+        try:
+            await _write_chunk(first, incoming.write)
+            async for request in requests:
+                await _write_chunk(request, incoming.write)
+            await run_in_thread(store.finish, incoming)
+        except (CorruptStoreError, OSError):
+            await run_in_thread(store.discard, incoming)
+            raise
     except OutOfOrderError as error:
         raise InvalidArgumentError(f"snapshot {meta.index}: {error}") from None
     except CorruptStoreError as error:
-        await run_in_thread(store.discard, incoming)
         raise InvalidArgumentError(str(error), reason="CORRUPT_SNAPSHOT") from None
     except OSError as error:
-        await run_in_thread(store.discard, incoming)
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise DiskFullError(

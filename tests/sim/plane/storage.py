@@ -61,6 +61,10 @@ class MemorySnapshots:
             raise CorruptStoreError(f"snapshot {index} is missing")
         return iter(self.files[index])
 
+    def delete(self, index: int) -> None:
+        """Delete a snapshot, if it exists."""
+        self.files.pop(index, None)
+
     def prune(self, current: int, *, newer: bool = False) -> None:
         """Delete the snapshots older than `current`, and with `newer` also the later ones."""
         for index in list(self.files):

@@ -337,3 +337,27 @@ async def test_a_change_of_members_that_leaves_the_configuration_equal_is_answer
             tasks.create_task(driver.change_members(ConfigurationChange(update=(second,))))
             await until(lambda: not node.core.is_configuration_final)
             node.disk.responds.set()
+
+
+async def test_a_stopped_member_fails_changes_of_members_at_once(tmp_path: Path) -> None:
+    node = Node(tmp_path / "n1", voters=3)
+    change = ConfigurationChange(remove=(3,))
+    async with node.running() as driver:
+        await node.elect()
+        waiting = asyncio.get_running_loop().create_task(driver.change_members(change))
+        await until(lambda: not node.core.is_configuration_final)
+    async with asyncio.timeout(5):
+        with pytest.raises(OutcomeUnknownError, match="stopping"):
+            await waiting
+        with pytest.raises(StoppingError):
+            await driver.change_members(change)
+
+
+async def test_snapshot_is_deleted_if_the_disk_is_too_full_to_use_it(tmp_path: Path) -> None:
+    """Otherwise it would keep the last free space from the log."""
+    node = Node(tmp_path / "n1", policy=SnapshotPolicy(entries=2))
+    with mock.patch.object(node.store, "compact", side_effect=DiskFullError) as compact:
+        async with node.running():
+            await until(lambda: compact.called)
+            await node.create("a")
+    assert list((node.path / "snapshots").iterdir()) == []

@@ -54,6 +54,13 @@ def test_prune_keeps_the_current_snapshot(store: SnapshotStore) -> None:
     assert [store.file(index).exists() for index in (5, 7, 9, 11)] == [False, True, False, False]
 
 
+def test_prune_ignores_files_with_other_names(store: SnapshotStore) -> None:
+    copy = store.file(5).with_name("copy.snapshot")
+    copy.touch()
+    store.prune(7, newer=True)
+    assert copy.exists()
+
+
 def identity_of(whole: bytes, index: int = 5) -> SnapshotIdentity:
     return SnapshotIdentity(index, 2, len(whole), google_crc32c.value(whole))
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import grpc
 import grpc.aio
@@ -204,3 +205,27 @@ async def test_link_can_be_cancelled_while_its_stream_fails() -> None:
     done, _ = await asyncio.wait({task}, timeout=30)
     assert done
     assert task.cancelled()
+
+
+async def test_pause_before_a_reconnect_is_short_again_after_each_connection() -> None:
+    """The longest pause is as long as an election timeout."""
+    pauses_s: list[float] = []
+    timeout = asyncio.timeout
+
+    def record_pause(delay_s: float) -> asyncio.Timeout:
+        pauses_s.append(delay_s)
+        return timeout(0)
+
+    class Breaking(PeerLink):
+        async def _run_stream(self) -> None:
+            if len(pauses_s) == 6:
+                raise asyncio.CancelledError
+            self.connected = len(pauses_s) == 5
+            none = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, none, none)
+
+    link = Breaking(raft_pb2.Hello(receiver=2), "127.0.0.1:1", lambda _: None, lambda _: None)
+    with mock.patch("asyncio.timeout", record_pause), pytest.raises(asyncio.CancelledError):
+        await link.run()
+    assert pauses_s[4] >= 0.8
+    assert pauses_s[5] < 0.2

@@ -3,13 +3,14 @@
 import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import google_crc32c
 import pytest
 from prism.raft.v1 import raft_pb2
 from prometheus_client import CollectorRegistry
 
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import DiskFullError, InvalidArgumentError
 from prism_control.metrics import SnapshotMetrics
 from prism_control.raft.types import Configuration, SnapshotMeta, SnapshotRequest
 from prism_control.storage.incoming import IncomingSnapshot
@@ -90,6 +91,15 @@ async def test_full_disk_is_reported_and_leaves_no_file(
     monkeypatch.setattr(IncomingSnapshot, "write", full)
     assert not await send(file, receiver)
     assert list(receiver.snapshots.file(5).parent.iterdir()) == []
+
+
+async def test_disk_without_space_for_an_empty_file_is_reported_as_full(tmp_path: Path) -> None:
+    async def chunks() -> AsyncIterator[raft_pb2.InstallSnapshotRequest]:
+        yield raft_pb2.InstallSnapshotRequest(meta=wire.encode_snapshot_meta(META))
+
+    full = OSError(errno.ENOSPC, "No space left on device")
+    with mock.patch.object(Path, "touch", side_effect=full), pytest.raises(DiskFullError):
+        await receive_snapshot(chunks(), SnapshotStore(tmp_path), lambda _: 1, 2)
 
 
 @pytest.mark.parametrize(
