@@ -8,7 +8,6 @@ import struct
 from array import array
 from collections import deque
 from collections.abc import Iterator
-from functools import partial
 from typing import IO, Any, Final
 
 import msgspec
@@ -31,6 +30,10 @@ _SEARCHED_BYTES_MIN: Final = 1024 * 1024
 _ZEROS: Final = bytes(HOLE_BYTES)
 #: This much of a layer is read to recognize its compression.
 _MAGIC_BYTES: Final = 6
+#: The first bytes of a zstd frame with data.
+_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
+#: A skippable zstd frame has these bytes after its first one.
+_ZSTD_SKIPPABLE_MAGIC: Final = b"\x2a\x4d\x18"
 _DAMAGED: Final[Any] = (
     ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,
     zstandard.ZstdError,
@@ -56,13 +59,54 @@ class _PrefixedStream(io.RawIOBase):
         return size
 
 
+class _WholeZstdFrames:
+    """Passes on a zstd file (RFC 8878), and raises an EOFError if it ends inside of a frame.
+
+    The reader of `zstandard` would treat that as the end of the content.
+    """
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._parts = self._read_frames()
+
+    def read(self, _size: int) -> bytes:
+        return next(self._parts, b"")
+
+    def _take(self, size: int) -> bytes:
+        if len(data := self._file.read(size)) < size:
+            raise EOFError("it ends too early")
+        return data
+
+    def _read_frames(self) -> Iterator[bytes]:
+        while start := self._file.read(1):
+            start += self._take(4)
+            if start[1:4] == _ZSTD_SKIPPABLE_MAGIC:
+                yield (header := start + self._take(3))
+                for left in range(int.from_bytes(header[4:], "little"), 0, -_PART_BYTES):
+                    yield self._take(min(left, _PART_BYTES))
+                continue
+            yield (header := start + self._take(zstandard.frame_header_size(start) - len(start)))
+            is_last = False
+            while not is_last:
+                fields = int.from_bytes(block := self._take(3), "little")
+                is_last = bool(fields & 1)
+                is_repeated_byte = fields >> 1 & 3 == 1
+                yield block + self._take(1 if is_repeated_byte else fields >> 3)
+            if zstandard.get_frame_parameters(header).has_checksum:
+                yield self._take(4)
+
+
+def _open_zstd(file: IO[bytes]) -> Any:
+    source: Any = _WholeZstdFrames(file)
+    return zstandard.ZstdDecompressor().stream_reader(source, read_across_frames=True)
+
+
 def _decompressor(start: bytes) -> Any:
     """Return the decompressor for a file that begins with `start`; None if not compressed."""
     if start.startswith(b"\x1f\x8b"):
         return igzip.open
-    # The second magic number marks a skippable zstd frame.
-    if start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
-        return partial(zstandard.ZstdDecompressor().stream_reader, read_across_frames=True)
+    if start.startswith(_ZSTD_MAGIC) or start[1:4] == _ZSTD_SKIPPABLE_MAGIC:
+        return _open_zstd
     if start.startswith(b"BZh") and start[4:] == b"1A":
         return bz2.BZ2File
     return XzFile if start == b"\xfd7zXZ\0" else None

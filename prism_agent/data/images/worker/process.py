@@ -216,13 +216,14 @@ def _read_error(text: bytes) -> Exception:
     try:
         problem = json.loads(text)
         message = str(problem["message"])
-    except (ValueError, LookupError, TypeError):
+        if "reason" not in problem:
+            return WorkerError(message)
+        field = str(problem["field"])
+    except (ValueError, LookupError, TypeError, RecursionError):
         # Empty if the kernel has killed it.
         logger.warning("a worker failed", extra={"output": text.decode(errors="replace")})
         return WorkerError("it takes too much time or memory")
-    if "reason" not in problem:
-        return WorkerError(message)
-    return InvalidArgumentError(message, field=str(problem["field"]), reason=str(problem["reason"]))
+    return InvalidArgumentError(message, field=field, reason=str(problem["reason"]))
 
 
 class FairWorkerPool:

@@ -1,8 +1,10 @@
 """The tasks of the worker: archives, Dockerfile instructions and settings of images."""
 
 import io
+import itertools
 import json
 import posixpath
+import re
 import tarfile
 from typing import IO, Any, Final
 
@@ -24,6 +26,10 @@ _FULL_NAME: Final = "io.containerd.image.name"
 _SHORT_NAME: Final = "org.opencontainers.image.ref.name"
 #: Files that only an archive of images has.
 _IMAGE_ARCHIVE_FILES: Final = frozenset({"manifest.json", "index.json", "oci-layout"})
+#: The layers and configurations in an archive of images. They usually come before those files.
+_IMAGE_DATA: Final = re.compile(r"blobs(/sha256)?|(blobs/sha256/)?[0-9a-f]{64}([./].*)?")
+#: Number of entries in which `check_rootfs` looks for other names.
+_CHECKED_ENTRIES_MAX: Final = 2000
 #: The parts of a configuration that a new image keeps. The other parts come from old Docker
 #: versions, and describe the container in which the image was built.
 _KEPT_CONFIG_KEYS: Final = frozenset(
@@ -34,6 +40,7 @@ _KEPT_CONFIG_KEYS: Final = frozenset(
 #: The errors that the standard library raises for damaged files.
 _PARSE_ERRORS: Final = (
     OSError, tarfile.TarError, ValueError, RecursionError, LookupError, TypeError, AttributeError,
+    OverflowError,
 )  # fmt: skip
 
 
@@ -58,7 +65,11 @@ def configure(file: IO[bytes]) -> dict[str, Any]:
         raise InvalidArgumentError(f"settings_json: {error}", field="settings_json") from None
     if not isinstance(settings, dict):
         raise InvalidArgumentError("settings_json: it is not a JSON object", field="settings_json")
-    apply(settings, map(parse_change, request["changes"]))
+    try:
+        apply(settings, map(parse_change, request["changes"]))
+    except (TypeError, AttributeError):
+        text = "settings_json: a setting that the changes use has the wrong type"
+        raise InvalidArgumentError(text, field="settings_json") from None
     config = {
         **{key: value for key, value in base.items() if key in _KEPT_CONFIG_KEYS},
         "config": settings,
@@ -188,11 +199,12 @@ def check_rootfs(file: IO[bytes]) -> None:
     try:
         source = _HeaderFile(file.fileno(), closefd=False)
         with tarfile.open(fileobj=source, mode="r:") as archive:
-            found = (archive.next(), archive.next())
+            if archive.next() is None:
+                raise UnreadableError("it is empty")
+            entries = itertools.islice(archive, _CHECKED_ENTRIES_MAX)
+            names = (each.name.removeprefix("./") for each in entries)
+            others = set(itertools.islice(itertools.filterfalse(_IMAGE_DATA.fullmatch, names), 2))
     except _PARSE_ERRORS as error:
         raise UnreadableError(str(error)) from None
-    names = {member.name.removeprefix("./") for member in found if member}
-    if not names:
-        raise UnreadableError("it is empty")
-    if names & _IMAGE_ARCHIVE_FILES:
+    if others & _IMAGE_ARCHIVE_FILES:
         raise UnreadableError("it is an archive of images: leave out --rootfs")

@@ -19,6 +19,8 @@ OPAQUE: Final = b"trusted.overlay.opaque"
 HOLE_BYTES: Final = 64 * 1024
 _WHITEOUT_PREFIX: Final = b".wh."
 _OPAQUE_MARKER: Final = b".wh..wh..opq"
+#: For overlayfs, a whiteout is a character device with this number.
+_WHITEOUT_DEVICE: Final = (0, 0)
 #: NAME_MAX of the kernel.
 _NAME_BYTES_MAX: Final = 255
 #: PATH_MAX of the kernel, without the NUL.
@@ -33,6 +35,10 @@ _SPECIAL_TYPES: Final = {b"3": stat.S_IFCHR, b"4": stat.S_IFBLK, b"6": stat.S_IF
 
 class LayerError(Exception):
     """An archive is not a valid layer. The message says why."""
+
+
+class _NoDirectoryError(LayerError):
+    """A part of a path is not a directory."""
 
 
 class Node:
@@ -107,16 +113,25 @@ class Tree:
             return None
         parent_path, _, name = path.rpartition(b"/")
         if parent_path != self._last_directory[0]:
-            self._last_directory = (parent_path, self._directory(parent_path, entry))
+            try:
+                self._last_directory = (parent_path, self._directory(parent_path, entry))
+            except _NoDirectoryError:
+                # Some builders also list the files of a directory that they remove or replace.
+                if name.startswith(_WHITEOUT_PREFIX):
+                    return None
+                raise
         directory = self._last_directory[1]
         children = children_of(directory)
         if name == _OPAQUE_MARKER:
-            directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
+            _make_opaque(directory)
             return None
         if name.startswith(_WHITEOUT_PREFIX * 2):
             return None  # AUFS metadata
         if name.startswith(_WHITEOUT_PREFIX):
             name = name.removeprefix(_WHITEOUT_PREFIX)
+            if name in children:  # a whiteout applies only to lower layers
+                _make_opaque(children[name])
+                return None
             node = Node(stat.S_IFCHR, Entry(b"", Kind.OTHER, 0, entry.uid, entry.gid))
         elif (
             entry.kind is Kind.DIRECTORY and (old := children.get(name)) and stat.S_ISDIR(old.mode)
@@ -125,11 +140,11 @@ class Tree:
             return None
         else:
             node = self._node(entry, position)
-        if name in children:
-            self._last_directory = (
-                b"",
-                self.root,
-            )  # the path may have led through the replaced file
+        if replaced := children.get(name):
+            # The cached path may have led through the replaced file.
+            self._last_directory = (b"", self.root)
+            if stat.S_ISCHR(replaced.mode) and replaced.device == _WHITEOUT_DEVICE:
+                _make_opaque(node)
         self._insert(children, name, node, entry)
         return node
 
@@ -191,7 +206,7 @@ class Tree:
                 names += node.target.split(b"/")[::-1]
                 ancestors = ancestors[:1] if node.target.startswith(b"/") else ancestors
             else:
-                raise _invalid(entry, "a part of its path is not a directory")
+                raise _invalid(entry, "a part of its path is not a directory", _NoDirectoryError)
         return ancestors[-1]
 
     def walk(self) -> Iterator[tuple[Node, bytes, Node]]:
@@ -210,11 +225,17 @@ def children_of(directory: Node) -> dict[bytes, Node]:
     return cast("dict[bytes, Node]", directory.children)
 
 
+def _make_opaque(node: Node) -> None:
+    """Let a directory hide the files of lower layers. Other files do that anyway."""
+    if node.children is not None:
+        node.attributes = {**(node.attributes or {}), OPAQUE: b"y"}
+
+
 def _clean(path: bytes) -> bytes:
     """Return a path below the root without `.` and `..`; empty for the root."""
     path = b"/" + path.removeprefix(b"./").rstrip(b"/")
     return (os.path.normpath(path) if b"/." in path or b"//" in path else path).lstrip(b"/")
 
 
-def _invalid(entry: Entry, reason: str) -> LayerError:
-    return LayerError(f"{shorten(entry.path.decode(errors='replace'))}: {reason}")
+def _invalid(entry: Entry, reason: str, kind: type[LayerError] = LayerError) -> LayerError:
+    return kind(f"{shorten(entry.path.decode(errors='replace'))}: {reason}")

@@ -79,6 +79,8 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
     [
         (b"x" * 10_000, "not a usable tar file"),
         (layer([file("oci-layout")]), "leave out --rootfs"),
+        (layer(map(file, ["blobs", f"blobs/sha256/{'a' * 64}", "index.json"])), "leave out"),
+        (layer(map(file, [f"{'a' * 64}.tar", f"{'b' * 64}/json", "manifest.json"])), "leave out"),
         (hostile_xz(), "Memory usage limit"),
         (b"", "not a usable tar file"),
         (gzip.compress(layer([file("a")]))[:-20], "not a usable tar file"),

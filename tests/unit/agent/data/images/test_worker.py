@@ -3,24 +3,31 @@
 import asyncio
 import contextlib
 import gzip
+import io
 import json
 import signal
+import stat
 import sys
 import threading
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgspec
 import psutil
 import pytest
 import zstandard
 
 from prism_agent.data.images.archive import read_all
 from prism_agent.data.images.worker import process
+from prism_agent.data.images.worker.layers import decompress, list_layer
 from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, configure
+from prism_agent.data.images.worker.protocol import FRAME, ListedFile, UnreadableError
+from prism_agent.data.images.worker.tree import OPAQUE
 from prism_agent.linux import project_processes
 from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
+from tests.rigs import image_builder
 from tests.rigs.programs import run_program
 from tests.rigs.waiting import until
 
@@ -58,6 +65,7 @@ def test_the_worker_has_no_rights() -> None:
         (["RUN x"], "", "it is none of"),
         (["ENV A=1\nENV B=2"], "", "not one instruction"),
         ([], "[]", "not a JSON object"),
+        (["ENV A=1"], '{"Env": [1]}', "wrong type"),
         ([], "[" * 200_000, "settings_json"),
         ([f'ENV B="{"$A" * 2500}"'], json.dumps({"Env": [f"A={'x' * 5000}"]}), "longer than"),
         ([f"ENV V{each}={'x' * 5000}" for each in range(250)], "", "more than 1 MiB"),
@@ -139,3 +147,42 @@ async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
         guarding.cancel()
         is_over.set()
     assert [vars(it)["project"] for it in caplog.records if "killing" in it.message] == ["greedy"]
+
+
+def files_of_layer(*paths: str) -> dict[bytes, ListedFile]:
+    """Return the files of a layer by their names. A path that ends with a slash is a directory."""
+    archive = image_builder.layer(map(image_builder.file, paths))
+    _root, *frames, _end = list_layer(io.BytesIO(archive))
+    files = [msgspec.msgpack.decode(each[FRAME.size :], type=ListedFile) for each in frames]
+    return {each.name: each for each in files}
+
+
+@pytest.mark.parametrize(("path", "kind"), [(".wh.a", stat.S_IFCHR), ("a", stat.S_IFREG)])
+def test_whiteouts_below_a_removed_or_replaced_directory_are_ignored(path: str, kind: int) -> None:
+    files = files_of_layer(path, "a/.wh.b", "a/b/.wh.c")
+    assert list(files) == [b"a"]
+    assert stat.S_IFMT(files[b"a"].mode) == kind
+
+
+def test_a_whiteout_does_not_hide_a_file_of_its_own_layer() -> None:
+    assert stat.S_ISREG(files_of_layer("a", ".wh.a")[b"a"].mode)
+
+
+@pytest.mark.parametrize("paths", [("a/", "a/b", ".wh.a"), (".wh.a", "a/", "a/b")])
+def test_a_directory_with_a_whiteout_has_only_the_files_of_its_layer(
+    paths: tuple[str, ...],
+) -> None:
+    files = files_of_layer(*paths)
+    assert list(files) == [b"a", b"b"]
+    assert OPAQUE in files[b"a"].attributes
+
+
+def test_zstd_that_ends_inside_of_a_frame_is_refused() -> None:
+    content = bytes(300_000) + bytes(range(40))
+    frame = zstandard.ZstdCompressor(write_checksum=True).compress(content)
+    skippable = b"\x50\x2a\x4d\x18\2\0\0\0ab"
+    whole = skippable + zstandard.compress(b"") + frame
+    assert b"".join(decompress(io.BytesIO(whole * 2))) == content * 2
+    for missing in range(1, len(frame)):
+        with pytest.raises(UnreadableError, match="ends too early"):
+            list(decompress(io.BytesIO(whole[:-missing])))
