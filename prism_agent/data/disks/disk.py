@@ -252,6 +252,7 @@ def _run(program: str, *arguments: str, accepted: tuple[int, ...] = (0,)) -> Non
             [program, *arguments],
             capture_output=True,
             text=True,
+            errors="replace",  # e2fsck prints the label of the disk
             timeout=_TOOL_TIMEOUT_S,
             check=False,
         )

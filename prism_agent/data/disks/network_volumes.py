@@ -20,6 +20,7 @@ import functools
 import logging
 import os
 import shutil
+import stat
 import threading
 import time
 from collections import defaultdict
@@ -240,7 +241,11 @@ class NetworkVolumes:
             "copying a network volume, because its last node has not released it",
             extra={"volume": directory.name, "node": previous.node_name},
         )
-        _copy(directory / previous.disk, directory / new, previous.node_name)
+        try:
+            _copy(directory / previous.disk, directory / new, previous.node_name)
+        except OSError:
+            (directory / new).unlink(missing_ok=True)
+            raise
         return new
 
     def used_bytes(self) -> dict[str, int]:
@@ -396,16 +401,23 @@ def _read_claims(directory: Path) -> dict[int, _Claim]:
     """Return all claims by epoch.
 
     Raises:
-        OSError: A claim cannot be read.
+        OSError: A claim cannot be read, or the volume has a link or a device.
     """
+    # A hostile node could otherwise make this node copy or overwrite its own files. Only the mount
+    # options `nosymfollow` and `nodev` also stop a node that replaces a file after this check.
+    if directory.is_symlink():
+        raise OSError(errno.ELOOP, f"{directory} is a link: remove it")
     claims = {}
     for name in os.listdir(directory):
-        if epoch := _number(name, _CLAIM):
-            try:
-                claims[epoch] = _read_claim(directory / name)
-            except OSError as error:
-                if error.errno not in _GONE:
-                    raise
+        path = directory / name
+        try:
+            if name.startswith((_CLAIM, _DISK)) and not stat.S_ISREG(path.lstat().st_mode):
+                raise OSError(errno.EIO, f"{path} is not a regular file: remove it")
+            if epoch := _number(name, _CLAIM):
+                claims[epoch] = _read_claim(path)
+        except OSError as error:
+            if error.errno not in _GONE:
+                raise
     return claims
 
 
@@ -480,7 +492,6 @@ def _copy(source: Path, target: Path, node_name: str) -> None:
     with source.open("rb") as old:  # opening it again asks the server for its state
         after = os.fstat(old.fileno())
     if (before.st_mtime_ns, before.st_size) != (after.st_mtime_ns, after.st_size):
-        target.unlink()
         raise OSError(
             errno.EBUSY,
             f"node {node_name} still writes to the network volume, although it has lost it: stop "

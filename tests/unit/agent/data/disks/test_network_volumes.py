@@ -280,3 +280,29 @@ async def test_a_shutdown_does_not_wait_for_a_release_that_hangs() -> None:
             await until(task.done)
         finally:
             answer.set()
+
+
+@pytest.mark.parametrize("name", ["disk-1", "disk-2.new", "claim-2"])
+def test_a_link_of_a_hostile_node_is_not_followed(tmp_path: Path, disk: Path, name: str) -> None:
+    (private := tmp_path / "private").touch()
+    disk.with_name(name).unlink(missing_ok=True)
+    disk.with_name(name).symlink_to(private)
+    with pytest.raises(OSError, match="not a regular file"):
+        Node(tmp_path, "two").open(2)
+    assert not private.read_bytes()
+
+
+def test_the_directory_of_a_volume_cannot_be_a_link(tmp_path: Path, disk: Path) -> None:
+    (tmp_path / "vol-2").symlink_to(disk.parent)
+    with pytest.raises(OSError, match="is a link"):
+        Node(tmp_path, "two").open(2, "vol-2")
+
+
+def test_a_copy_that_fails_leaves_no_file(
+    tmp_path: Path, disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Node(tmp_path, "one").open(1)
+    monkeypatch.setattr(network_volumes, "share_blocks", Mock(side_effect=OSError("no space")))
+    with pytest.raises(OSError, match="no space"):
+        Node(tmp_path, "two").open(2)
+    assert list(disk.parent.glob("disk-*")) == [disk]
