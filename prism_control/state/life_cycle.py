@@ -116,7 +116,7 @@ def evict(
 
 def restart(tables: Tables, row: SandboxRow, **changes: object) -> SandboxRow:
     """Begin the next epoch of a sandbox on the node that has its disk."""
-    usual = {"state": SandboxState.STARTING, "saved": about_to_run(row)}
+    usual = {"state": SandboxState.STARTING, "saved": about_to_run(row), "displaced_by": ""}
     return _begin_epoch(tables, row, usual | changes)
 
 

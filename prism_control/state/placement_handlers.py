@@ -109,7 +109,7 @@ def _start_again(tables: Tables, row: SandboxRow, node: NodeRow) -> bool:
     """Start a QUEUED sandbox on the node that has its files."""
     if row.node_id != node.id or not can_start_again(tables, row):
         return False
-    restart(tables, row, displaced_by="", preemption="")
+    restart(tables, row, preemption="")
     return True
 
 

@@ -144,6 +144,8 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
         return
     if row.spec.history_ms and report.image_digest and not report.restored_epoch:
         tables.histories.note_image(row, report.image_digest, tables.now_ms)
+    if row.state is SandboxState.DELETED:
+        return  # a tombstone never changes
     if row.restore is not None and report.epoch >= row.epoch:
         row = restores.settle(tables, row, row.restore, report)
     if report.epoch > row.epoch and row.saved is not None:
@@ -216,6 +218,13 @@ def _pause_failed(row: SandboxRow, report: Report) -> bool:
     return report.reason in PAUSE_FAILURES
 
 
+def _must_revert_desired(row: SandboxRow, report: Report) -> bool:
+    """Return whether a pause or resume has failed, and no newer command has replaced it."""
+    desired = _DESIRED_AFTER_FAILED_PAUSE.get(row.state)
+    is_requested = row.desired in _DESIRED_AFTER_FAILED_PAUSE.values()
+    return _pause_failed(row, report) and is_requested and desired not in (None, row.desired)
+
+
 def _lease_expired(row: SandboxRow, report: Report) -> bool:
     """Return whether the node ends the sandbox so that another node may start it."""
     return report.reason == LEASE_EXPIRED and row.spec.reschedules and is_meant_to_run(row)
@@ -265,14 +274,7 @@ def _record_reason(tables: Tables, row: SandboxRow, report: Report, state: Sandb
 
 def _revert_desired(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Keep the current state as the desired one, because the pause or resume has failed."""
-    desired = _DESIRED_AFTER_FAILED_PAUSE.get(state)
-    if (
-        desired is None
-        or row.desired not in _DESIRED_AFTER_FAILED_PAUSE.values()
-        or row.desired is desired
-    ):
-        # A newer command has changed the desired state.
-        return
+    desired = _DESIRED_AFTER_FAILED_PAUSE[state]
     message = report.message[:_MESSAGE_LENGTH_MAX]
     tables.update_sandbox(row, desired=desired, reason=report.reason, message=message)
 
@@ -410,7 +412,8 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
     # Carry out commands from before the loss that the node has not received.
     must_end = row.desired in (DesiredState.STOPPED, DesiredState.SAVED)
     stopping = _stopping_state(row)
-    if stopping in RESTARTING_STATES and state in (SandboxState.STOPPED, SandboxState.SAVED):
+    must_restart = stopping in RESTARTING_STATES or row.state_before_loss is SandboxState.QUEUED
+    if must_restart and state in (SandboxState.STOPPED, SandboxState.SAVED):
         state = SandboxState.QUEUED
     elif state is not SandboxState.DELETED:
         if not must_end and report.epoch < row.epoch:
@@ -438,6 +441,7 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         ready_ms=row.ready_ms or (tables.now_ms if is_ready else 0),
         end_ms=tables.now_ms if state in _ENDED else 0,
         acknowledged=True,
+        image_digest=intern(report.image_digest) or row.image_digest,
     )
 
 
@@ -467,8 +471,8 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
     _ReportKind.EARLIER_START: [(_OTHERWISE, _ignore)],
     _ReportKind.SAME_STATE: [
         (_is_still_saved, _trust_copy),
+        (_must_revert_desired, _revert_desired),
         (_has_new_reason, _record_reason),
-        (_pause_failed, _revert_desired),
         (_OTHERWISE, _ignore),
     ],
     _ReportKind.CHANGED: [

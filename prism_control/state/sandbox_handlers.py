@@ -25,6 +25,7 @@ from prism_control.state.life_cycle import restart
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
+    LIMITS_NOT_HELD,
     NODE_DRAINED,
     PAUSE_FAILURES,
     RESTARTING_STATES,
@@ -34,6 +35,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     has_saved_memory,
+    is_pending_or_starting,
     is_placed,
     is_recovering_from_history,
     is_waiting,
@@ -156,7 +158,7 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     grace_ms = 0 if command.force else command.grace_ms
     # If the sandbox would have run again, clear its reason: it now ends because of this request.
     is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
-    clears_reason = _cleared_pause_failure(row) or is_interrupted or is_waiting(row)
+    clears_reason = _has_temporary_reason(row) or is_interrupted or is_waiting(row)
     reason, message = ("", "") if clears_reason else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
@@ -180,11 +182,13 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     # After a stop, the sandbox does not restart by itself, and its saved memory is discarded.
     would_start = row.state in RESTARTING_STATES or row.state is SandboxState.QUEUED
     if would_start or row.desired is DesiredState.SAVED:
+        # A stop can only shorten the grace period of a preemption or a drain.
+        has_grace = row.displaced_by or row.state is SandboxState.STOPPING_TO_RESCHEDULE
         updated = tables.update_sandbox(
             row,
             state=state,
             desired=DesiredState.STOPPED,
-            grace_ms=min(row.grace_ms, command.grace_ms) if row.reason else command.grace_ms,
+            grace_ms=min(row.grace_ms, command.grace_ms) if has_grace else command.grace_ms,
             reason="",
             message="",
             displaced_by="",
@@ -193,15 +197,18 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
         return Ok(updated)
     if state is row.state:
         return Ok(row)
+    cleared = {"reason": "", "message": ""} if _has_temporary_reason(row) else {}
     return Ok(
         tables.update_sandbox(
-            row,
-            state=state,
-            desired=DesiredState.STOPPED,
-            grace_ms=command.grace_ms,
-            **_cleared_pause_failure(row),
+            row, state=state, desired=DesiredState.STOPPED, grace_ms=command.grace_ms, **cleared
         )
     )
+
+
+def _has_temporary_reason(row: SandboxRow) -> bool:
+    """Return whether the reason is about a start or a running sandbox, and not about its end."""
+    is_about_run = row.reason == LIMITS_NOT_HELD or bool(_cleared_pause_failure(row))
+    return is_about_run or is_pending_or_starting(row)
 
 
 def start(tables: Tables, command: StartSandbox) -> Ok | Refused:

@@ -70,6 +70,8 @@ def distrust(tables: Tables, command: DistrustCopies) -> Applied:
     for group in list(tables.node_groups.values()):
         tables.put_node_group(replace(group, may_lack_machines=True))
     for row in [row for row in tables.sandboxes.values() if row.saved is not None]:
+        if row.state is SandboxState.DELETED:
+            continue  # a tombstone never changes
         row = tables.update_sandbox(row, saved=about_to_run(row))
         if not row.node_id and row.state in (SandboxState.SAVED, SandboxState.PENDING):
             hint = saved_copy_hint(row)

@@ -35,7 +35,9 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
     if known is not None and replace(known, update_ms=0) == secret:
         return Applied()
     if known is not None and known.value and not command.replace:
-        difference = "other hosts" if known.value == secret.value else "another value"
+        difference = "another value"
+        if known.value == secret.value:
+            difference = "another header" if known.hosts == secret.hosts else "other hosts"
         return Refused(
             RefusalKind.ALREADY_EXISTS,
             f"name: there is already a secret {plain_name(secret.name)!r}, with {difference}",

@@ -42,7 +42,7 @@ class SecretRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class PutSecret(Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """Stores a secret. Result: Applied, or Refused (ALREADY_EXISTS, NOT_FOUND, INVALID).
+    """Stores a secret. Result: Applied, or Refused.
 
     Attributes:
         replace: Whether to replace an existing secret that differs.

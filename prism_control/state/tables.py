@@ -42,6 +42,7 @@ from prism_control.state.model import (
     SandboxState,
     holds_all_resources,
     is_placed,
+    is_waiting,
     pins_of,
 )
 from prism_control.state.moves import MoveRow, is_at_rest
@@ -223,15 +224,15 @@ class Tables:
         rows.sort(key=attrgetter("create_revision"), reverse=newest_first)
         return rows[:limit], rows[limit - 1].create_revision if len(rows) > limit else 0
 
-    def _find_candidates(self, wanted: SandboxFilter) -> list[str] | None:
+    def _find_candidates(self, wanted: SandboxFilter) -> set[str] | None:
         """Return all sandboxes in the wanted states, or on the wanted node, if they are few."""
         choices: list[list[set[str]]] = []
         if wanted.states:
             choices.append([self.by_state[state] for state in wanted.states])
         if wanted.node:
             node = self.node(wanted.node)
-            # LOST and DELETED sandboxes keep the id and the name of their last node.
-            unplaced = [self.by_state[SandboxState.LOST]]
+            # LOST, FAILED and DELETED sandboxes keep the name of their last node.
+            unplaced = [self.by_state[SandboxState.LOST], self.by_state[SandboxState.FAILED]]
             if SandboxState.DELETED in wanted.states:
                 unplaced.append(self.by_state[SandboxState.DELETED])
             choices.append(
@@ -240,7 +241,7 @@ class Tables:
         fewest = min(choices, key=lambda groups: sum(map(len, groups)), default=None)
         if fewest is None or sum(map(len, fewest)) > CANDIDATES_MAX:
             return None
-        return list(chain.from_iterable(fewest))
+        return set(chain.from_iterable(fewest))
 
     # ── Writing ──────────────────────────────────────────────────────────────────────────────
 
@@ -297,6 +298,8 @@ class Tables:
         if row.wait_reason and updated.message != row.message and "wait_reason" not in changes:
             # The wait reason is valid only together with the scheduler's message.
             updated = replace(updated, wait_reason="")
+        if updated.placement and not is_waiting(updated):
+            updated = replace(updated, placement=())
         if updated.transition is not None and updated.state not in TRANSITION_STATES:
             updated = replace(updated, transition=None)
         has_other_pins = row.saved or updated.saved or row.restore or updated.restore

@@ -132,7 +132,13 @@ def _limits_refusal(
     unused = tables.placed.free(node)
     free = tables.placed.free(node, kept)
     if row.state is SandboxState.STOPPED:
-        # A stopped sandbox takes CPU and memory only when it starts.
+        # A stopped sandbox takes CPU and memory only when it starts. Then all of it must fit.
+        room = minus(node.capacity, needed_resources(row.spec))
+        unused = replace(
+            unused,
+            cpu_millicores=min(unused.cpu_millicores, room.cpu_millicores),
+            memory_bytes=min(unused.memory_bytes, room.memory_bytes),
+        )
         free = replace(unused, disk_bytes=free.disk_bytes)
     for what, added, available, unallocated in (
         ("CPU", more.cpu_millicores, free.cpu_millicores, unused.cpu_millicores),

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from prism_control.state.results import Applied
 
@@ -55,7 +55,7 @@ class NodeTotals(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         project: Name of the project; empty means the default project.
         ledger_id: The ledger of the node. A node that has lost its data begins another one.
-        day: Day of the last change, in days since 1970. Empty in a command.
+        day: Day of the last report, in days since 1970. 0 in a command.
     """
 
     node_id: str
@@ -74,7 +74,7 @@ class UsageRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class RecordUsage(Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """Records the totals of nodes. Repeating it changes nothing. Result: Applied."""
+    """Records the totals of nodes. Repeating it adds nothing. Result: Applied."""
 
     totals: tuple[NodeTotals, ...]
 
@@ -100,6 +100,9 @@ class UsageTable:
             # An old report has smaller numbers. So has a ledger that lost its last changes in a
             # crash. Each amount counts by itself, because one of them may never catch up.
             highest = UsedAmounts(*map(max, astuple(new.used), astuple(before)))
+            if known is not None and highest == before:
+                # If the total expired, the next report would count all of it again.
+                self.totals[key] = replace(known, day=self._today)
             if highest == before or not self._has_room(key, new.project):
                 continue
             added = [now - old for now, old in zip(astuple(highest), astuple(before), strict=True)]
@@ -121,7 +124,7 @@ class UsageTable:
         self._today = day
         oldest = day - DAYS_MAX
         self.days = {key: used for key, used in self.days.items() if key[0] > oldest}
-        # A total expires if its node is gone, or has had no sandbox of the project for that long.
+        # A total expires if it is not reported for that long. Each session of a node reports all.
         self.totals = {key: row for key, row in self.totals.items() if row.day > oldest}
 
     def rows(self) -> tuple[UsageRow, ...]:

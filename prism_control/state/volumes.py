@@ -39,7 +39,7 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class CreateVolume(Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """Adds a volume. Result: Applied, or Refused (ALREADY_EXISTS, NOT_FOUND, INVALID).
+    """Adds a volume. Result: Applied, or Refused.
 
     Attributes:
         volume_id: Chosen by the API; never used before.

@@ -153,3 +153,12 @@ def test_a_stopped_sandbox_needs_room_and_a_node_that_is_not_drained():
     assert state.sandbox() == before
     state.run(c.CordonNode("n1", False))
     assert isinstance(state.restore("again"), Ok)
+
+
+def test_a_late_report_of_a_restore_does_not_change_a_deleted_sandbox():
+    state = State()
+    state.restore()
+    state.run(c.LoseNode("n1", "i1", 0), c.DeleteSandbox("", b"", "s1"))
+    deleted = state.sandbox()
+    state.run(register(reports=(c.Report("s1", 1, O.READY, epoch=2, restored_epoch=2),)))
+    assert state.sandbox() == deleted

@@ -44,7 +44,13 @@ from prism_control.state.objects import (
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
-from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
+from prism_control.state.specs import (
+    NO_RESOURCES,
+    OnNodeLoss,
+    OnPreemption,
+    ResourceAmounts,
+    VolumeMount,
+)
 from prism_daemon_base.capabilities import Capability
 from tests.rigs.leader import Leader
 from tests.rigs.state_builders import (
@@ -542,3 +548,52 @@ async def test_a_repeated_create_does_not_delete_a_saved_sandbox_that_no_node_ca
     with pytest.raises(WrongStateError, match="no node can run it"):
         await wait_created(leader.api, waiter, leader.sandbox(), 1e12, waits_for_node=False)
     assert leader.sandbox().state is S.PENDING
+
+
+def test_lost_writes_do_not_change_a_deleted_sandbox() -> None:
+    driver = saved(with_copy=True)
+    lose(driver)
+    deleted = driver.run_one(c.DeleteSandbox("", b"", "s1")).sandbox
+    driver.run(DistrustCopies())
+    assert driver.sandbox() == deleted
+
+
+def test_a_preemption_is_over_when_a_sandbox_resumes_after_its_node_was_lost() -> None:
+    driver = running()
+    driver.run(c.PauseSandbox("", b"", "s1"))
+    preempt(driver)
+    lose(driver)
+    driver.run(node("n1", reports=(report(O.SAVED, runtime="vm", memory_format="k"),)), RESUME)
+    assert driver.sandbox().state is S.STARTING
+    assert driver.sandbox().displaced_by == ""
+
+
+def test_a_stop_keeps_its_grace_period_while_a_drain_saves_the_sandbox() -> None:
+    driver = running()
+    driver.run(c.DrainNode("n1", 60_000), c.MoveSandboxes("n1", ("s1",)))
+    assert driver.sandbox().state is S.SAVING_TO_QUEUE
+    assert driver.run_one(c.StopSandbox("", b"", "s1", 7000)).sandbox.grace_ms == 7000
+
+
+def test_a_sandbox_that_starts_from_its_copy_is_not_chosen_as_a_victim() -> None:
+    driver = saved(with_copy=True)
+    lose(driver)
+    driver.run(RESUME)
+    schedule(driver)
+    assert where(driver) == (S.SCHEDULED, "n2")
+    driver.run(create("winner", priority=9))
+    schedule(driver)
+    assert driver.sandbox("winner").claimed_node_id == ""
+
+
+def test_node_groups_do_not_grow_for_a_saved_sandbox_that_its_volume_keeps_on_its_node() -> None:
+    driver = running(volumes=(VolumeMount("data", "/data", size_bytes=MIB),))
+    driver.run(PAUSE)
+    tell(driver, O.SAVED)
+    driver.create_in_state(S.READY, "other")
+    driver.run(RESUME)
+    assert where(driver) == (S.QUEUED, "n1")
+    assert move(driver) == []
+    scheduler = Scheduler(driver.machine, random.Random(0).random)
+    scheduler.decide(driver.now_ms)
+    assert scheduler.waiting() == []

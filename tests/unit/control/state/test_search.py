@@ -101,3 +101,11 @@ def test_a_page_examines_a_limited_number_of_rows(driver: Driver, monkeypatch) -
     rows, after = driver.machine.list_page(0, 9, FILTERS["unknown node"])
     assert rows == []
     assert after
+
+
+def test_the_list_of_a_lost_node_has_its_failed_sandboxes_once() -> None:
+    driver = Driver()
+    driver.create_in_state(FAILED)
+    for command in (c.SuspectNode("n1", "i1", 0), c.LoseNode("n1", "i1", 0)):
+        driver.run(command)
+        assert driver.machine.list_page(0, 9, FILTERS["node"]) == ([driver.sandbox()], 0)

@@ -16,6 +16,7 @@ from prism_control.state.model import (
     STOPPING_STATES,
     DesiredState,
     ObservedState,
+    PlacementRefusal,
     SandboxState,
 )
 from prism_control.state.nodes import NodeState
@@ -103,3 +104,75 @@ def test_every_command_has_an_outcome_in_every_state(state, policy):
             assert after.state in (SandboxState.DELETING, SandboxState.DELETED)
         if state is SandboxState.DELETED:
             assert after == before
+
+
+def queue_by_start(driver: Driver) -> None:
+    """Start the stopped sandbox s1 while s2 takes all CPU of its node."""
+    driver.create_in_state(SandboxState.STOPPED)
+    driver.create_in_state(SandboxState.READY, "s2", cpu_millicores=4000)
+    assert driver.run_one(c.StartSandbox("", b"", "s1")).sandbox.state is SandboxState.QUEUED
+
+
+def test_a_start_that_waits_for_room_survives_the_loss_and_return_of_its_node():
+    queue_by_start(driver := Driver())
+    driver.run(c.LoseNode("n1", "i1", 5), register(reports=(report(ObservedState.STOPPED),)))
+    assert driver.sandbox().state is SandboxState.QUEUED
+
+
+@pytest.mark.parametrize("end", [c.StopSandbox("", b"", "s1", 0), c.DeleteSandbox("", b"", "s1")])
+def test_the_refusals_of_nodes_end_with_the_wait(end):
+    queue_by_start(driver := Driver())
+    refusals = (PlacementRefusal("n1", "name-n1", "no CPU"),)
+    driver.run(c.AssignSandboxes(explanations=(c.Explanation(("s1",), "waits", refusals),)), end)
+    assert driver.sandbox().placement == ()
+
+
+def test_a_sandbox_that_has_started_while_its_node_was_lost_has_its_image_digest():
+    driver = Driver()
+    driver.create_in_state(SandboxState.SCHEDULED)
+    ready = report(ObservedState.READY, image_digest="sha256:1")
+    driver.run(c.LoseNode("n1", "i1", 5), register(reports=(ready,)))
+    assert driver.sandbox().image_digest == "sha256:1"
+
+
+@pytest.mark.parametrize("reason", ["LIMITS_NOT_HELD", "DATA_UNAVAILABLE"])
+def test_a_failed_pause_is_given_up_also_if_the_sandbox_had_a_temporary_reason(reason):
+    driver = Driver()
+    driver.create_in_state(SandboxState.READY)
+    driver.run(c.PauseSandbox("", b"", "s1"))
+    driver.report(ObservedState.READY, reason=reason)
+    driver.report(ObservedState.READY, reason="PAUSE_FAILED")
+    assert driver.sandbox().reason == "PAUSE_FAILED"
+    assert driver.sandbox().desired is DesiredState.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [(ObservedState.STARTING, "PULLING_IMAGE"), (ObservedState.READY, "LIMITS_NOT_HELD")],
+)
+@pytest.mark.parametrize(
+    ("command", "end"),
+    [
+        (c.StopSandbox("", b"", "s1", 0), ObservedState.STOPPED),
+        (c.DeleteSandbox("", b"", "s1"), ObservedState.DELETED),
+    ],
+)
+def test_a_temporary_reason_is_not_shown_as_the_cause_of_a_requested_end(
+    state, reason, command, end
+):
+    driver = Driver()
+    driver.create_in_state(SandboxState.SCHEDULED)
+    driver.report(state, reason=reason, message="some text")
+    driver.run(command)
+    driver.report(end)
+    assert driver.sandbox().reason == ""
+    assert driver.sandbox().message == ""
+
+
+def test_a_stopped_sandbox_cannot_grow_beyond_its_node():
+    driver = Driver()
+    driver.create_in_state(SandboxState.STOPPED)
+    refused = driver.run_one(c.UpdateSandbox("", b"", "s1", cpu_millicores=4001))
+    assert refused.message.endswith("3501m more of CPU: 3500m is free")
+    driver.run(c.UpdateSandbox("", b"", "s1", cpu_millicores=4000), c.StartSandbox("", b"", "s1"))
+    assert driver.sandbox().state is SandboxState.STARTING

@@ -73,3 +73,10 @@ def test_usage_is_listed_in_pages_and_by_project():
     found = [(it.day, it.project, it.cpu_seconds) for it in (*first.days, *rest.days)]
     assert found == [("1970-01-02", "default", 1.5), ("1970-01-02", "a", 0.5)]
     assert list_usage(bench.machine, ListUsageRequest(), "a") == rest
+
+
+def test_a_total_that_a_node_still_reports_is_not_counted_again_after_a_long_time():
+    bench = Bench()
+    for day in (100, 300, 101 + usage.DAYS_MAX):
+        bench.record(day, ("n1", "idle", 10))
+    assert bench.days() == {}
