@@ -173,7 +173,7 @@ class AgentDispatch:
                 else:
                     break
                 self._sent[key] = _sent_state(row)
-                if _is_start(row):
+                if _is_start(row) and key not in self._starting:
                     self._starting[key] = row.project
                     self._start_counts[row.project] += 1
                 size += _size(row)

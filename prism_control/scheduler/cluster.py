@@ -161,7 +161,7 @@ class ClusterView:
 
     def reserve(self, sandbox_id: str, reservation: Reservation) -> None:
         """Allocate the resources of a placement until the placement is confirmed or released."""
-        node_id, held, shape, _ = reservation
+        node_id, held, shape = reservation
         self.nodes[node_id].allocate(held, 1)
         self.shares.allocate(shape.project, held, 1)
         if (shape.private or shape.gang) and not shape.is_queued:
@@ -175,7 +175,7 @@ class ClusterView:
 
     def release(self, sandbox_id: str, reservation: Reservation) -> None:
         """Undo `reserve`."""
-        node_id, held, shape, _ = reservation
+        node_id, held, shape = reservation
         view = self.nodes.get(node_id)
         if view is not None:
             view.allocate(held, -1)

@@ -10,15 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from prism_control.scheduler.claims import Claims
+from prism_control.scheduler.claims import Claim, Claims
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.explanations import Explainer, demand_for_nodes
 from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.kept_room import with_kept_room
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
-from prism_control.scheduler.placement import (
-    Uniform,
-)
+from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.preemption import Preemptor
 from prism_control.scheduler.shares import ProjectOrder, in_turn
 from prism_control.scheduler.views import (
@@ -147,8 +145,10 @@ class Scheduler:
             if reservation is None:
                 continue
             self.cluster.release(key, reservation)
-            if reservation.entry is not None:
-                self._pending.add(reservation.entry, reservation.shape)
+            # Use the current row: the sandbox may have left its node since the decision.
+            row = self._machine.sandbox_by_id(key)
+            if row is not None and is_waiting(row):
+                self._pending.add(queue_entry(row), shape_of_waiting(row))
 
     def cancel_command(self, command: AssignSandboxes) -> None:
         """Cancel all decisions of a command that was not proposed, or that may not be committed."""
@@ -303,9 +303,7 @@ class Scheduler:
     ) -> Placement:
         """Reserve room on a node. `entry` is None if the sandbox does not exist yet."""
         shape = queue.shape
-        reservation = self._reserved[sandbox_id] = Reservation(
-            view.row.id, queue.held, shape, entry
-        )
+        reservation = self._reserved[sandbox_id] = Reservation(view.row.id, queue.held, shape)
         self.cluster.reserve(sandbox_id, reservation)
         return _placement(sandbox_id, EPOCH_FIRST if entry is None else entry[2], view, shape)
 
@@ -313,13 +311,12 @@ class Scheduler:
         """Place the sandboxes whose claimed capacity has become free."""
         for claim in self._claims.take_stale(now_ms):
             self._pending.add(claim.entry, claim.shape)
-            if claim.node_id in self.cluster.nodes:
-                self.cluster.capacity_freed(self.cluster.nodes[claim.node_id])
+            self._claim_ended(claim)
         placements: list[Placement] = []
         for key, claim in self._claims.take_free(self.cluster.freed_nodes.values()):
             view = self.cluster.nodes[claim.node_id]
             placements.append(_placement(key, claim.entry[2], view, claim.shape))
-            self._reserved[key] = Reservation(*claim[:4])
+            self._reserved[key] = Reservation(claim.node_id, claim.held, claim.shape)
             self.cluster.shares.allocate(claim.shape.project, claim.held, 1)
             self.cluster.volumes.reserve(claim.shape, claim.node_id)
             self.cluster.gangs.add(key, claim.shape, claim.node_id)
@@ -330,6 +327,12 @@ class Scheduler:
         claim = self._claims.drop(sandbox_id)
         if claim is not None:
             self._pending.add(claim.entry, claim.shape)
+            self._claim_ended(claim)
+
+    def _claim_ended(self, claim: Claim) -> None:
+        """Offer the room of a released claim to the sandboxes that wait."""
+        if (view := self.cluster.nodes.get(claim.node_id)) is not None:
+            self.cluster.capacity_freed(view)
 
     def decide_creates(self, creates: Sequence[CreateSandbox]) -> tuple[AssignSandboxes, int]:
         """Place sandboxes that are about to be created, in the same log entry.
@@ -436,14 +439,12 @@ class Scheduler:
                 self._pending.remove(row.id)
             if reservation is None and row.id not in self._claims:
                 self._pending.add(queue_entry(row), shape_of_waiting(row))
-            elif reservation is not None and reservation.entry is None:
-                self._reserved[row.id] = Reservation(*reservation[:3], queue_entry(row))
             # A QUEUED sandbox still uses disk space on its node.
             self.cluster.account(row, 1)
             return
         self._pending.remove(row.id)
-        if self._claims.drop(row.id) is not None:
-            self.cluster.forget_candidates()
+        if (claim := self._claims.drop(row.id)) is not None:
+            self._claim_ended(claim)
         if reservation is not None:
             del self._reserved[row.id]
             confirmed = HOLDS_ALL_RESOURCES[row.state] and row.node_id == reservation.node_id

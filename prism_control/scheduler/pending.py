@@ -157,10 +157,12 @@ class PendingSandboxes:
         if queue is None:
             queue = self._shapes[shape] = ShapeQueue(shape)
             queue.ready = self._ready.setdefault(shape.project, [])
-        elif queue.entries and entry[0] < queue.entries[0][0]:
+        elif entry[0] < self.first_parked(queue)[0]:
             # The shape may be parked only because room is held for a priority that this sandbox
-            # exceeds.
+            # exceeds. The sandbox may also find victims where the others found none.
             queue.parked = False
+            queue.preempt_ms = 0
+            queue.preempt_failures = 0
         elif queue.is_gang:
             # This sandbox may be the last member that the gang was waiting for.
             queue.parked = False

@@ -27,7 +27,7 @@ from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView
 from prism_control.state.commands import Preemption
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, gang_of
+from prism_control.state.model import SandboxRow, gang_of, starts_from_saved_copy
 from prism_control.state.specs import ResourceAmounts, needed_resources
 from prism_control.state.transitions import Cause, next_state
 
@@ -193,7 +193,7 @@ class VictimFinder:
         missing = [
             held.cpu_millicores - view.cpu_free,
             held.memory_bytes - view.memory_free,
-            held.disk_bytes - view.disk_free,
+            held.disk_bytes - max(0, view.disk_free),
             held.slots - view.slots_free,
             *(count - view.devices_free[kind] for kind, count in held.devices),
         ]
@@ -382,8 +382,13 @@ class Preemptor:
 
 
 def _is_preemptible(row: SandboxRow) -> bool:
-    # The sandboxes of a private network need each other, so they are never preempted.
-    return next_state(row.state, Cause.PREEMPT) is not None and row.spec.private is None
+    return (
+        next_state(row.state, Cause.PREEMPT) is not None
+        # The sandboxes of a private network need each other.
+        and row.spec.private is None
+        # The state machine would skip this victim, because a stop would lose its saved memory.
+        and not starts_from_saved_copy(row)
+    )
 
 
 def _least_important_first(unit: _Unit) -> tuple[int, int, int, str]:

@@ -100,6 +100,7 @@ def is_tied(spec: Spec) -> bool:
         or spec.private
         or spec.node_selector
         or spec.image.startswith(SNAPSHOT)
+        or any(mount.image.startswith(SNAPSHOT) for mount in spec.image_mounts)
     )
 
 

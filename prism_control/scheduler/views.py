@@ -99,6 +99,9 @@ class Shape(NamedTuple):
     image_name: str = ""
     #: As in `Transition`. These nodes are chosen only if no other node has room.
     failed_nodes: tuple[str, ...] = ()
+    #: Whether the sandbox was preempted. It must not preempt others, so it waits in a separate
+    #: queue, where it does not block equal sandboxes that may.
+    is_displaced: bool = False
 
     @property
     def is_queued(self) -> bool:
@@ -188,6 +191,8 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
         shape = shape._replace(image="", image_name="")
     if row.transition is not None and not gang_of(row):  # a gang must stay in one queue
         shape = shape._replace(failed_nodes=row.transition.failed_nodes)
+    if row.displaced_by and not gang_of(row):
+        shape = shape._replace(is_displaced=True)
     if row.state is SandboxState.PENDING:
         return shape
     shape = shape._replace(disk_bytes=0, image="", image_name="", volumes=())
@@ -309,7 +314,7 @@ class NodeView:
         return (
             self.memory_free >= shape.memory_bytes
             and self.cpu_free >= shape.cpu_millicores
-            and self.disk_free >= shape.disk_bytes
+            and (self.disk_free >= shape.disk_bytes or shape.is_queued)
             and self.slots_free >= 1
             and not self.shortage
             and not (shape.devices and self._missing_devices(shape))
@@ -437,7 +442,7 @@ class NodeView:
             f"{show(needed)} of {what}, "
             + (f"has {show(node_total)}" if node_total < needed else f"{show(free)} free")
             for what, show, needed, free, node_total in amounts
-            if free < needed
+            if needed and free < needed
         ]
         if self.slots_free < 1:
             missing.append(f"a slot, all {total.slots} are in use")
@@ -506,17 +511,11 @@ def view_of_group(group: NodeGroupRow) -> NodeView:
 
 
 class Reservation(NamedTuple):
-    """A placement that is not committed yet.
-
-    Attributes:
-        entry: The queue position to restore if the placement is cancelled. None if the sandbox does
-            not exist yet, because it is created in the same log entry.
-    """
+    """A placement that is not committed yet."""
 
     node_id: str
     held: ResourceAmounts
     shape: Shape
-    entry: QueueEntry | None
 
 
 def _cores(millicores: int) -> str:

@@ -18,6 +18,7 @@ from prism_control.data.copies.sources import digest_of
 from prism_control.scheduler.regions import is_tied
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
+from prism_control.state.specs import ImageMount
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller
 from tests.rigs.leader import CALL, Leader
@@ -133,6 +134,11 @@ def test_a_pattern_matches_the_whole_name():
 def test_a_sandbox_that_needs_something_of_its_region_stays(field):
     assert not is_tied(spec())
     assert is_tied(spec(**{field: f"{SNAPSHOT}ready" if field == "image" else (Mock(),)}))
+
+
+def test_a_sandbox_that_mounts_a_snapshot_stays():
+    assert not is_tied(spec(image_mounts=(ImageMount("app", "/app"),)))
+    assert is_tied(spec(image_mounts=(ImageMount(f"{SNAPSHOT}ready", "/data"),)))
 
 
 async def test_regions_that_the_project_may_not_use_are_not_asked():

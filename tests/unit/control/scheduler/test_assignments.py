@@ -142,3 +142,18 @@ def test_starts_are_sent_by_the_weights_of_the_projects():
     assert sum(key.startswith("h") for key in sent) in (6, 7)
     assert sent[0] == "h0"
     assert "l8" in sent
+
+
+def test_a_start_that_is_sent_again_is_counted_once():
+    session = Session()
+    session.driver.run(CreateProject("r1", "busy", NO_QUOTA, 1))
+    agent = session.open()
+    agent.complete()
+    session.place("s1")
+    session.place("b1", project="busy")
+    agent.take()
+    session.run(c.UpdateSandbox("", b"", "s1", ttl_ms=2_000_000))
+    assert len(agent.take()) == 1
+    session.report(ObservedState.READY, "s1")
+    session.place("s2")
+    assert agent.has_prompt_start

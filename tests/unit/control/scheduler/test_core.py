@@ -12,7 +12,7 @@ from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import IMAGE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL, RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
-from prism_control.state.specs import Egress, ResourceAmounts
+from prism_control.state.specs import Egress, OnNodeLoss, ResourceAmounts
 from tests.rigs.state_builders import MIB, create, register
 from tests.unit.control.scheduler.harness import Leader
 
@@ -303,3 +303,37 @@ def test_many_shapes_that_fit_nowhere_are_spread_over_several_passes() -> None:
     assert leader.decide().placements == ()
     assert leader.scheduler.next_ms(leader.now_ms) == leader.now_ms
     assert [one.sandbox_id for one in leader.decide().placements] == ["small"]
+
+
+def queued_behind_another() -> Leader:
+    """Return a node with one slot, which "other" has. "s1" is QUEUED there."""
+    leader = Leader()
+    leader.run(register(capacity=ResourceAmounts(10**5, 10**12, 10**12, 1)))
+    leader.run(create("s1", on_node_loss=OnNodeLoss.RESCHEDULE))
+    leader.step()
+    leader.run(create("other", priority=1))
+    leader.step()
+    leader.report(ObservedState.STOPPED, "s1")
+    assert leader.placed() == {"other": "n1"}
+    return leader
+
+
+def test_a_sandbox_that_leaves_its_node_while_it_is_placed_there_starts_elsewhere():
+    leader = queued_behind_another()
+    leader.report(ObservedState.STOPPED, "other")
+    decision = leader.decide()
+    assert [each.sandbox_id for each in decision.placements] == ["s1"]
+    *_, result = leader.run(register("n2"), c.LoseNode("n1", "i1", 5), decision)
+    leader.scheduler.cancel_placements(result.refused)
+    assert leader.placed() == {"s1": "n2"}
+    leader.check()
+
+
+def test_a_queued_sandbox_starts_on_a_node_whose_disk_is_overcommitted():
+    leader = queued_behind_another()
+    leader.report(ObservedState.STOPPED, "other")
+    rows = leader.driver.machine.sandboxes_on("n1")
+    has = tuple(c.Report(it.id, it.placed_epoch, ObservedState.STOPPED, epoch=1) for it in rows)
+    leader.run(register(capacity=ResourceAmounts(10**5, 10**12, 300 * MIB, 1), reports=has))
+    assert leader.driver.sandbox("s1").state is SandboxState.QUEUED
+    assert leader.placed() == {"s1": "n1"}

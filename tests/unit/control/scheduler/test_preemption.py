@@ -331,3 +331,44 @@ def test_no_gang_runs_in_part_whatever_comes_and_goes(seed: int):
                 is_running = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING)
                 runs.setdefault(gang_of(row), set()).add(is_running)
         assert all(len(each) == 1 for each in runs.values())
+
+
+def test_a_higher_priority_does_not_wait_for_the_backoff_of_an_equal_shape():
+    leader = nodes(1)
+    leader.run(create("low"), create("middle", priority=5))
+    leader.step()
+    leader.run(create("hopeless", priority=1, cpu_millicores=1000))
+    for _ in range(8):
+        assert victims(leader, 60_000) == {}
+    leader.run(create("urgent", priority=9, cpu_millicores=1000))
+    assert list(victims(leader)) == ["urgent"]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_room_of_a_claim_that_ends_is_used_at_once(is_deleted: bool):
+    leader = nodes(1)
+    leader.run(create("victim"))
+    leader.step()
+    leader.run(create("winner", priority=1, cpu_millicores=1000))
+    assert victims(leader) == {"winner": ("victim",)}
+    leader.run(create("small"))
+    assert leader.placed() == {}
+    if is_deleted:
+        leader.run(c.DeleteSandbox("", b"", "winner"))
+    else:
+        leader.scheduler.cancel_placements(["winner"])
+    assert leader.placed() == {"small": "n0"}
+
+
+def test_a_preempted_sandbox_does_not_keep_an_equal_one_from_preempting():
+    leader = nodes(1)
+    leader.run(create("m", priority=5, cpu_millicores=1000, on_preemption=OnPreemption.REQUEUE))
+    leader.step()
+    leader.run(create("w", priority=9, cpu_millicores=1000))
+    leader.step()
+    leader.run(register("n1", capacity=SMALL), create("low", cpu_millicores=999))
+    leader.step()
+    leader.report(ObservedState.STOPPED, "m")
+    leader.step()
+    leader.run(create("new", priority=5, cpu_millicores=1000))
+    assert victims(leader, 60_000) == {"new": ("low",)}

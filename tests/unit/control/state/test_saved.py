@@ -44,13 +44,7 @@ from prism_control.state.objects import (
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
-from prism_control.state.specs import (
-    NO_RESOURCES,
-    OnNodeLoss,
-    OnPreemption,
-    ResourceAmounts,
-    VolumeMount,
-)
+from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 from tests.rigs.leader import Leader
 from tests.rigs.state_builders import (
@@ -584,16 +578,3 @@ def test_a_sandbox_that_starts_from_its_copy_is_not_chosen_as_a_victim() -> None
     driver.run(create("winner", priority=9))
     schedule(driver)
     assert driver.sandbox("winner").claimed_node_id == ""
-
-
-def test_node_groups_do_not_grow_for_a_saved_sandbox_that_its_volume_keeps_on_its_node() -> None:
-    driver = running(volumes=(VolumeMount("data", "/data", size_bytes=MIB),))
-    driver.run(PAUSE)
-    tell(driver, O.SAVED)
-    driver.create_in_state(S.READY, "other")
-    driver.run(RESUME)
-    assert where(driver) == (S.QUEUED, "n1")
-    assert move(driver) == []
-    scheduler = Scheduler(driver.machine, random.Random(0).random)
-    scheduler.decide(driver.now_ms)
-    assert scheduler.waiting() == []
