@@ -1,12 +1,16 @@
 """The state of a sandbox that runtimes store in the journal: its ids, process and cgroup."""
 
-from typing import Generic, TypeVar, cast
+import errno
+from typing import Final, Generic, TypeVar, cast
 
 from prism_agent.linux.process import Process
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 
 _Value = TypeVar("_Value", int, str)
+#: Errors that show that a process has ended: its pid is unused, or now belongs to a thread or to
+#: another user.
+_ENDED: Final = frozenset({errno.ESRCH, errno.ENOENT, errno.EINVAL, errno.EACCES, errno.EPERM})
 
 
 class _Field(Generic[_Value]):
@@ -55,10 +59,16 @@ class RuntimeState:
         self.record = record
 
     def find_process(self) -> Process | None:
-        """Return the sandbox's first process, or None if it has ended. The caller closes it."""
+        """Return the sandbox's first process, or None if it has ended. The caller closes it.
+
+        Raises:
+            OSError: It is unknown whether the process runs, for example for lack of descriptors.
+        """
         if not self.pid or self.record.boot_id not in ("", boot_id()):
             return None
         try:
             return Process(self.pid, self.start_ticks)
-        except OSError:
-            return None
+        except OSError as error:
+            if error.errno in _ENDED or isinstance(error, ProcessLookupError):
+                return None
+            raise

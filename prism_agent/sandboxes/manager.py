@@ -18,6 +18,7 @@ from typing import Final, assert_never, cast
 from prism.agent.v1 import agent_pb2
 
 from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.disk_copy import disk_data_bytes
 from prism_agent.data.images.errors import ImageForgedError
 from prism_agent.data.images.source import HostImage, ImageSource
 from prism_agent.data.logs.store import LogStore
@@ -75,6 +76,7 @@ from prism_agent.secret_store import SecretStore
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.image_names import split_owner
+from prism_contract.limits import MIB
 
 #: Polling interval for the sandboxes whose reads may have failed.
 _READS_POLL_INTERVAL_S: Final = 1.0
@@ -406,12 +408,15 @@ class SandboxManager:
         try:
             note_memory(record, disk)
             journal.save(record)
+            size_bytes = 0
             if disk.exists():
+                size_bytes = disk_data_bytes(disk)
                 disk.rename(path)
         except OSError:
             journal.remove(record.sandbox_id)
             raise
         handle = self._state.add_handle(record)
+        self.ledger.add_stopped(record.sandbox_id, record.wanted.project, size_bytes / MIB)
         handle.execs.mark_ended()
         handle.execs.is_saved = record.has_memory
         self._continue_adopted(handle)

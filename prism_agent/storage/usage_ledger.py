@@ -128,6 +128,12 @@ class UsageLedger:
         self._sums(project).starts += 1
         self.has_changes = True
 
+    def add_stopped(self, sandbox_id: str, project: str, disk_mib: float) -> None:
+        """Count the disk of a stopped sandbox that has come from another node, from now on."""
+        counted = CountedUsage(project, _now_s(), runs=False, disk_mib=disk_mib)
+        self._content.sandboxes[sandbox_id] = counted
+        self.has_changes = True
+
     def count(self, sandbox_id: str, project: str, reading: Reading | None) -> None:
         """Add what a sandbox has used since the last call.
 

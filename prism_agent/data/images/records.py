@@ -34,6 +34,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
         size_bytes: Size of that blob with its index. Quotas count this.
         disk_bytes: Size with duplicate chunks counted once. The store's limit counts this.
         packed: The compressed archive in the registry from which it came; None if there is none.
+            This is that registry's claim, and it may be unverified.
     """
 
     digest: str

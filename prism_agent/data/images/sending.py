@@ -143,7 +143,7 @@ async def _push(
     )
 
     def send_layer(layer: Layer) -> Descriptor:
-        packed = layer.packed
+        packed = layer.packed if trusts_descriptors else None
         if packed is None or not client.has_blob(packed.digest):
             packed = client.upload(_compressed(_read_layer(store, layer, image)))
         kind = (
@@ -164,9 +164,20 @@ async def _push(
         client.write_manifest(name.tag, msgspec.to_builtins(manifest))
 
     with store.keep(image), storing(image.reference):
-        layers = store.record(image).layers
+        record = store.record(image)
+        # A pull skips the layers that are here already, so their descriptors are unverified, and
+        # any project may have made that pull. Only the target repository's own claims are safe.
+        trusts_descriptors = _was_pulled_from(record, name)
         config = store.read_config(image)
-        await store.transfers.workers.run(owner, send, layers, config)
+        await store.transfers.workers.run(owner, send, record.layers, config)
+
+
+def _was_pulled_from(record: ImageRecord, name: ImageName) -> bool:
+    """Return whether the descriptors of an image's layers come from the repository of `name`."""
+    if not record.pulled_as:
+        return False
+    source = parse_image(OwnedName.parse(record.pulled_as).name)
+    return (source.registry, source.repository) == (name.registry, name.repository)
 
 
 def _compressed(parts: Iterator[bytes]) -> Iterator[bytes]:

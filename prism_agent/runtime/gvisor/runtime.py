@@ -373,8 +373,10 @@ class GvisorRuntime(CgroupRuntime):
         runtime_state.start_ticks = kernel.start_ticks
         try:
             file_server = self._find_file_server(record)
-        except (ProcessLookupError, OSError, ValueError, KeyError, TypeError):
+        except (OSError, ValueError, KeyError, TypeError) as error:
             kernel.close()
+            if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+                raise  # the sandbox may well run
             return None
         shared = SharedDirectory(self._shared_directory(record), runtime_state.uid)
         return GvisorGuest(

@@ -356,7 +356,10 @@ class NamespaceRuntime(CgroupRuntime):
         """Return the usage of the sandbox's cgroup and disk, and its limit of open files."""
         open_files = 0
         disk_bytes = None
-        if process := RuntimeState(record).find_process():
+        process = None
+        with contextlib.suppress(OSError):
+            process = RuntimeState(record).find_process()
+        if process is not None:
             process.close()
             with contextlib.suppress(OSError):
                 # Execs inherit the limit of the supervisor, which is at most that of the node.

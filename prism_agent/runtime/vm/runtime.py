@@ -243,7 +243,7 @@ class VmRuntime(CgroupRuntime):
         runtime_state.uid = self._ids.take()
         record.boot_id = boot_id()
         runtime_state.cgroup = record.sandbox_id
-        runtime_state.shape = sizes.shape(limits)
+        runtime_state.shape = sizes.shape(limits, saved)
         runtime_state.memory_bytes = limits.memory_bytes
         if saved:  # a resumed VM keeps the hardware with which it has booted
             runtime_state.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
@@ -494,7 +494,13 @@ class VmRuntime(CgroupRuntime):
         # A saved VM is stopped, and cannot respond. It still exists if the agent died during
         # the save.
         can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
-        if can_answer and not runtime_state.is_frozen and (bridge := runtime_state.find_process()):
+        bridge = None
+        try:
+            if can_answer and not runtime_state.is_frozen:
+                bridge = runtime_state.find_process()
+        except OSError:  # the VM must end even so
+            record.has_lost_writes = True
+        if bridge is not None:
             with contextlib.closing(bridge), contextlib.suppress(ProcessLookupError, TimeoutError):
                 bridge.send_signal(signal.SIGINT)
                 record.has_lost_writes = True

@@ -51,9 +51,13 @@ def processors(limits: sandbox_pb2.Limits) -> int:
     return min(wanted, len(os.sched_getaffinity(0)), _PROCESSORS_MAX)
 
 
-def shape(limits: sandbox_pb2.Limits) -> str:
-    """Return the limits other than memory that are fixed while a VM runs, as a text."""
-    return f"{processors(limits)} {limits.processes_max} {limits.open_files_max}"
+def shape(limits: sandbox_pb2.Limits, saved: SavedMachine | None = None) -> str:
+    """Return the limits other than memory that are fixed while a VM runs, as a text.
+
+    A VM that resumes from `saved` keeps its processors, but gets the other limits.
+    """
+    count = saved.processors if saved else processors(limits)
+    return f"{count} {limits.processes_max} {limits.open_files_max}"
 
 
 def cgroup_limits(hardware: qemu.Hardware, millicores: int) -> CgroupLimits:

@@ -36,6 +36,7 @@ from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import guest as vm_guest
+from prism_agent.runtime.vm import runtime as vm_runtime
 from prism_agent.runtime.vm import sizes
 from prism_agent.runtime.vm.kernel import load_kernel
 from prism_agent.runtime.vm.qemu import IOCTL_KINDS
@@ -332,3 +333,43 @@ def test_a_damaged_module_is_named(tmp_path: Path, suffix: str) -> None:
     (modules / f"tcp_diag.ko{suffix}").write_bytes(b"\x1f\x8b")
     with pytest.raises(StartError, match=r"tcp_diag\.ko.* is damaged"):
         load_kernel(kernel, tmp_path / "copy")
+
+
+async def test_a_resumed_machine_does_not_claim_processors_that_it_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = SavedMachine(machine="", disk_bytes=64 * MIB, memory_bytes=256 * MIB, processors=1)
+    monkeypatch.setattr(vm_runtime, "find_saved", lambda _: saved)
+    monkeypatch.setattr(vm_runtime, "can_resume", lambda *_: True)
+    monkeypatch.setattr(vm_runtime, "IdRanges", lambda *_: Mock())
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    with (tmp_path / "disk").open("wb") as file:
+        file.truncate(saved.disk_bytes)
+    journal = Mock(load=lambda: ({}, []), directory=lambda _: tmp_path)
+    data = Mock(path=tmp_path, network_volumes=None)
+    runtime = VmRuntime(data, journal, Mock(), vm_settings("vm", "", AUTO))
+    limits = sandbox_pb2.Limits(cpu_millicores=2000, memory_bytes=256 * MIB, disk_bytes=64 * MIB)
+    spec = sandbox_pb2.SandboxSpec(limits=limits)
+    record = Record.unassigned("sb-1", "", "vm")
+    with pytest.raises(StartError, match="does not work"):  # the record is complete by then
+        await runtime.start(record, spec, Mock(writable_disk=tmp_path / "disk"), Mock())
+    with pytest.raises(OSError, match="number of processors"):
+        await runtime.resize(record, spec)
+    spec.limits.cpu_millicores = 1000
+    await runtime.resize(record, spec)
+
+
+def test_a_lack_of_descriptors_is_not_taken_for_the_end_of_a_sandbox(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    runtime_state = RuntimeState(Record.unassigned("sb-1", "", "vm"))
+    runtime_state.pid = os.getpid()
+    # EINVAL: the pid now belongs to a thread.
+    errors = [
+        OSError(each, os.strerror(each)) for each in (errno.EMFILE, errno.ESRCH, errno.EINVAL)
+    ]
+    monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=errors))
+    with pytest.raises(OSError, match="Too many open files"):
+        runtime_state.find_process()
+    assert runtime_state.find_process() is None
+    assert runtime_state.find_process() is None

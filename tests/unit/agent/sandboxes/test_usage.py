@@ -1,14 +1,21 @@
 """Counting what sandboxes use, for bills and graphs."""
 
 import asyncio
+import os
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.guest import Usage
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.storage import usage_ledger
+from prism_agent.storage.record import Record
+from prism_contract.limits import MIB
+from tests.unit.agent.sandboxes.node import SANDBOX, Node
 
 
 async def test_last_hour_of_usage_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,3 +45,20 @@ async def test_last_hour_of_usage_is_kept(monkeypatch: pytest.MonkeyPatch) -> No
     assert times == sorted(times)
     assert [each.memory_bytes >> 20 for each in measured.history] == times
     assert not usage.measure(state, ["s1"])[0].history
+
+
+async def test_the_disk_of_a_stopped_sandbox_is_billed_on_the_node_to_which_it_moves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(clock_gettime=Mock(return_value=100.0))
+    monkeypatch.setattr(usage_ledger, "time", clock)
+    (disk := tmp_path / "received").write_bytes(os.urandom(MIB))
+    os.truncate(disk, 64 * MIB)
+    wanted = WantedSandbox(SANDBOX, 1, Desired.STOPPED, project="red")
+    async with Node(tmp_path).running() as node:
+        node.sandboxes.add_stopped(Record(wanted, Phase.STOPPED, 1, runtime="fake"), disk)
+        clock.clock_gettime.return_value = 110.0
+        node.sandboxes.ledger.count(SANDBOX, "red", None)
+        totals = node.sandboxes.ledger.projects["red"]
+    assert totals == usage_ledger.UsageTotals(disk_mib_s=totals.disk_mib_s)
+    assert 10 <= totals.disk_mib_s < 20

@@ -5,12 +5,14 @@ import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from prism_agent.data.images import sending
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
+from prism_agent.data.images.manifests import Descriptor
 from prism_agent.data.images.network.client import _CHALLENGE, RegistryClient
 from tests.rigs.image_builder import digest
 from tests.rigs.registry import Registry, open_registries
@@ -161,3 +163,38 @@ def test_challenge_of_a_registry_cannot_stop_the_agent() -> None:
     text = f'realm="https://auth.example",service="x",{"a" * 60_000}'
     assert dict(_CHALLENGE.findall(text)) == {"realm": "https://auth.example", "service": "x"}
     assert time.thread_time() - begin_s < 1
+
+
+async def test_a_push_trusts_only_what_its_own_repository_has_said_about_a_layer(
+    tmp_path: Path,
+) -> None:
+    """A pull does not download a layer that is here already, so nobody verifies its descriptor."""
+    claimed = {"digest": digest(b"another blob"), "size": 12}
+    bodies: list[bytes] = []
+
+    class HasEveryBlob(Internal):
+        def do_GET(self) -> None:
+            manifest = {"config": {"digest": digest(config), "size": len(config)}}
+            manifest_text = json.dumps({**manifest, "layers": [claimed]})
+            self.answer(200, config.decode() if "/blobs/" in self.path else manifest_text)
+
+        def do_HEAD(self) -> None:
+            self.answer(200)
+
+        def do_PUT(self) -> None:
+            bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
+            self.answer(201)
+
+    uploaded = Descriptor(digest(b"uploaded"), 8)
+    with run_server(HasEveryBlob) as server, patch.object(RegistryClient, "upload") as upload:
+        upload.return_value = uploaded
+        async with open_images(tmp_path / "images", open_registries(server.address)) as store:
+            layout = small_image(tmp_path / "layout")
+            stored = await import_layout(store, layout, "shared//localhost/base:1")
+            config = store.read_config(stored.image)
+            await store.pull(f"evil.1//{server.address}/pulled:1")
+            for repository in ("other", "pulled"):
+                target = f"{server.address}/{repository}:2"
+                await sending.push(store, "shared//localhost/base:1", target)
+    sent = [json.loads(body)["layers"][0]["digest"] for body in bodies]
+    assert sent == [uploaded.digest, claimed["digest"]]
