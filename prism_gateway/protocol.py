@@ -22,6 +22,8 @@ HEADERS_MAX: Final = 200
 HEAD_TIMEOUT_S: Final = 30.0
 #: A client that reads no data for this long loses its connection. Programs may pause a download.
 BLOCKED_TIMEOUT_S: Final = 3600.0
+#: A client that reads no data for this long can be evicted, if others need its connection.
+STALLED_S: Final = 30.0
 #: Limit for pipelined requests: those that a client sends before it has received the earlier
 #: responses.
 _WAITING_MAX: Final = 16
@@ -78,7 +80,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._bytes_since_content = 0
         #: Whether a request has begun whose headers are not complete.
         self._is_in_head = False
-        #: Time of the loop at which the last response has ended.
+        #: Time of the loop at which the last response has ended, or writing was last paused.
         self._used_s = self.loop.time()
         #: The request that is being served. With pipelining, `cycle` is a later one.
         self._served: RequestResponseCycle | None = None
@@ -108,14 +110,28 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         idle.sort(key=lambda each: each._used_s)
         del idle[max(0, len(idle) - spared) :]
         for each in idle[: len(self.connections) - limit + 1 + int(limit * _EVICTED_FRACTION)]:
-            each.transport.close()
+            if each.is_stalled:
+                each.transport.abort()  # `close` would wait until the client has read the rest
+            else:
+                each.transport.close()
+
+    def pause_writing(self) -> None:
+        """Note since when the client does not keep up."""
+        self._used_s = self.loop.time()
+        super().pause_writing()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the response, or the close after it, has long waited for the client to read."""
+        is_waiting = self.flow.write_paused or self.transport.is_closing()
+        return is_waiting and self.loop.time() - self._used_s >= STALLED_S
 
     @property
     def is_evictable(self) -> bool:
-        """Whether the client is idle, or is not authenticated and has not sent its whole body."""
+        """Whether the client is idle, is stalled, or is not authenticated and owes its body."""
         cycle = self.cycle
         owes_body = cycle is not None and cycle.more_body and cycle.receive in awaited_bodies
-        return self.is_idle or (owes_body and not self.transport.is_closing())
+        return self.is_idle or self.is_stalled or (owes_body and not self.transport.is_closing())
 
     @property
     def is_idle(self) -> bool:

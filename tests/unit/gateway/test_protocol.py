@@ -348,3 +348,21 @@ async def test_data_before_a_websocket_is_accepted_has_a_limit() -> None:
     socket.data_received(bytes(MIB))
     peer.transport.abort.assert_called()
     await peer.close()
+
+
+@pytest.mark.parametrize("sent", [REQUEST, REQUEST * 3, REQUEST.replace(b"1.1", b"1.0")])
+@pytest.mark.parametrize("is_stalled", [True, False])
+async def test_a_client_that_has_long_read_nothing_does_not_keep_others_out(
+    server: Server, monkeypatch: pytest.MonkeyPatch, sent: bytes, is_stalled: bool
+) -> None:
+    async def answer(scope: Any, receive: Any, send: Any) -> None:
+        await send(START)
+        await send({"type": "http.response.body", "body": bytes(8 * MIB)})
+
+    monkeypatch.setattr(protocol, "STALLED_S", 0.0 if is_stalled else 600.0)
+    server.options = {"timeout_keep_alive": 600, "limit_concurrency": 2}
+    server.application = answer
+    slow, _ = await server.connect(sent)
+    await slow.readuntil(b"200 OK")
+    other, _ = await server.connect(REQUEST)
+    assert (b"200" if is_stalled else b"503") in await other.readline()
