@@ -100,7 +100,26 @@ class CommandGroup(click.Group):
             args = [self.default, *args]
         elif not args and not self.no_args_is_help and not ctx.resilient_parsing:
             args = [self.default]
-        return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, list(args))  # the parser consumes its list
+        except click.UsageError as error:
+            from prism_cli.command import EXIT_PRISM_FAILED, STATUS_COMMANDS
+
+            if self._guess_command(args) in STATUS_COMMANDS:
+                error.exit_code = EXIT_PRISM_FAILED
+            raise
+
+    def _guess_command(self, args: list[str]) -> str:
+        """Return the name of the command in arguments with an invalid option; empty if none."""
+        options = (each for each in self.params if isinstance(each, click.Option))
+        with_value = {name for each in options if not each.is_flag for name in each.opts}
+        words = iter(args)
+        for word in words:
+            if word in with_value:
+                next(words, None)
+            elif (entry := self._entries.get(word)) is not None:
+                return word if isinstance(entry, Entry) else entry._guess_command(list(words))
+        return ""
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command that the arguments name."""

@@ -113,7 +113,8 @@ def _parse_parts(
     ranges = []
     for part in (match["ports"] or "").split(",") if match["ports"] else ():
         first, dash, last = part.partition("-")
-        if not is_integer(first) or (dash and not is_integer(last)):
+        # In the API, a last port of 0 means a single port.
+        if not is_integer(first) or (dash and not (is_integer(last) and parse_integer(last))):
             raise InvalidArgumentError(
                 f"{shorten(part)} is not a port or a range; write 443 or 8000-8100",
                 field=field,

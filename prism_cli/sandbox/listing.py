@@ -38,7 +38,7 @@ from prism_client.aio.watching import list_and_watch, list_sandboxes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.errors import NotFoundError
-from prism_contract.names import shorten
+from prism_contract.names import shorten, validate_labels
 
 #: How often the live table is drawn. Several changes may come between two frames.
 _FRAMES_PER_S: Final = 4
@@ -161,6 +161,8 @@ class Listing:
         """Apply the filters that the watch request does not have."""
         if self._states and state_of(sandbox) not in self._states:
             return False
+        if any(sandbox.spec.labels.get(key) != value for key, value in self._labels.items()):
+            return False
         return not self._node or self._node in (sandbox.node_id, sandbox.node_name)
 
     def _events(self) -> Iterator[tuple[Region, list[pb.Sandbox] | pb.Sandbox | None]]:
@@ -168,7 +170,10 @@ class Listing:
         connection = self._client.connection
         request = self._request()
         # `_changes` applies these filters. Otherwise it could not tell whether a sandbox that is
-        # missing from a new list was deleted, or has only changed its state or node.
+        # missing from a new list was deleted, or has only changed its state, node or labels.
+        # The server would also hide the change that removes a label.
+        request.ClearField("label_selector")
+        validate_labels(self._labels, "label_selector")
         request.ClearField("states")
         request.ClearField("node")
         if self._all_regions:

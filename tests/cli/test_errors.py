@@ -281,6 +281,9 @@ def test_a_name_in_a_stream_has_no_control_characters(capsys: pytest.CaptureFixt
     [
         ("exec web --cwd", 125, b"requires an argument"),
         ("sandbox attach web --verbose=1", 125, b"does not take a value"),
+        ("--unknown exec web true", 125, b"No such option"),
+        ("--request-timeout soon sandbox attach web", 125, b"soon"),
+        ("--unknown --project run rm exec", 2, b"No such option"),
         ("console", 2, b"is not a URL"),
         ("login", 2, b"characters that no token has"),
         ("secret create KEY", 2, b"is too long"),

@@ -62,6 +62,7 @@ def test_the_default_is_no_network_and_egress_without_rules_allows_nothing(
         (["--allow", "[2001:db8::1"], b"is not of the form"),
         (["--allow", "127.0.0.1"], b"cannot connect to"),
         (["--allow", "1.1.1.1:9-8"], b"is not a port range"),
+        (["--allow", "1.1.1.1:443-0"], b"is not a port or a range"),
         (["--allow", "1.1.1.1:1-2-3"], b"is not a port"),
         (["--allow", "1.1.1.1/icmp"], b"is not of the form"),
         (["--allow-dns", "a..b"], b"is not a DNS name"),

@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -205,6 +206,23 @@ def test_watch_does_not_report_a_sandbox_that_left_the_filter_as_deleted(
     monkeypatch.setattr(fake, "WatchSandboxes", miss_a_change)
     lines = inline("ls", "--watch", "--state", "ready", status=1).stdout.splitlines()
     assert [line.split()[1] for line in lines] == [b"STATE", b"READY", b"STOPPED"]
+
+
+def test_watch_drops_a_sandbox_whose_label_has_changed(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def changes(request: pb.WatchSandboxesRequest) -> Iterator[pb.WatchSandboxesResponse]:
+        for state in (pb.SANDBOX_STATE_PAUSED, pb.SANDBOX_STATE_STOPPED):
+            sandbox = fake.put("web", state, spec={"labels": {"team": "blue"}})
+            if request.label_selector.items() <= sandbox.spec.labels.items():
+                yield pb.WatchSandboxesResponse(sandboxes=[sandbox], revision=sandbox.revision)
+        raise errors.PermissionDeniedError("the end")
+
+    fake.put("web", spec={"labels": {"team": "red"}})
+    monkeypatch.setattr(fake, "WatchSandboxes", changes)
+    lines = inline("ls", "--watch", "--label", "team=red", status=1).stdout.splitlines()
+    # It is shown once more, as with the other filters.
+    assert [line.split()[1] for line in lines] == [b"STATE", b"READY", b"PAUSED"]
 
 
 def test_info_does_not_wait_long_for_the_status_of_the_start_command(
