@@ -71,8 +71,10 @@ export function otherProject({ project: name }: { project?: string }): string {
 export function address(path: string, query: Query = {}): string {
   const pairs = new URLSearchParams();
   for (const [name, value] of Object.entries({ ...inRegion(chosenRegion()), ...query })) {
+    // An empty parameter is the default, but a label can have an empty value.
+    const keepsEmpty = name.startsWith("labelSelector.");
     for (const each of Array.isArray(value) ? value : [value]) {
-      if (each !== undefined && each !== "") pairs.append(name, String(each));
+      if (each !== undefined && (each !== "" || keepsEmpty)) pairs.append(name, String(each));
     }
   }
   if (chosenProject()) pairs.append(PROJECT, chosenProject());

@@ -36,6 +36,9 @@ export const escapeControls = (text: string): string =>
     (each) => (each === "\r" ? "\\r" : `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`),
   );
 
+/** Quotes a text as one argument for a shell. */
+export const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'"'"'`)}'`);
+
 /** Formats millicores as a number of cores. */
 export function cores(millicores: number | undefined): string {
   const count = (millicores ?? 0) / 1000;

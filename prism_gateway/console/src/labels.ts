@@ -9,8 +9,8 @@ const PUBLIC = "public.prism/";
 export const userLabels = (labels: Labels = {}): [string, string][] =>
   Object.entries(labels).filter(([name]) => !/^(.+\.)?prism\//.test(name));
 
-/** Returns whether the text is complete enough ("KEY=") to use as a selector. An empty text selects all. */
-export const isSelector = (text: string): boolean => !text || /^[^=\s]+=/.test(text);
+/** Returns whether each entry is complete enough ("KEY=") to use as a selector. An empty text selects all. */
+export const isSelector = (text: string): boolean => text.split(",").every((each) => /^\s*([^=\s]+=|$)/.test(each));
 
 /** "KEY=VALUE, …" → the parameters that select by these labels. Throws an Error that names the invalid entry. */
 export const labelQuery = (text: string): Query =>
@@ -24,7 +24,9 @@ export const copiedLabels = (labels: Labels = {}): Labels =>
   Object.fromEntries(Object.entries(labels).filter(([name]) => !name.startsWith(PUBLIC)));
 
 export const publicPorts = (labels: Labels = {}): number[] =>
-  Object.keys(labels).filter((name) => name.startsWith(PUBLIC)).map((name) => Number(name.slice(PUBLIC.length)));
+  Object.keys(labels)
+    .filter((name) => name.startsWith(PUBLIC) && labels[name] === "true")
+    .map((name) => Number(name.slice(PUBLIC.length)));
 
 /** "8000, 8080" → the labels that make these ports public. Throws an Error for an invalid port. */
 export function parsePublicPorts(text: string): Labels {

@@ -32,8 +32,7 @@ export function LinkSignIn({ token, session, onDone }: { token: string; session:
   useEffect(() => {
     setError(undefined);
     callerOf(token).then((found) => {
-      // Token names are unique, so the user is already signed in with this token.
-      if (found.name === current) onDone();
+      if (session.signedIn && found.tokenId === session.caller?.tokenId) onDone();
       else setCaller(found);
     }, setError);
   }, [token, reloadCount]);

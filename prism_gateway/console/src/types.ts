@@ -165,7 +165,9 @@ export interface Cluster {
 }
 
 export interface Caller {
+  /** A token's name is unique only in its project. */
   name?: string;
+  tokenId?: string;
   role?: string;
   project?: string;
 }

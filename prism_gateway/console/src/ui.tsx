@@ -47,7 +47,6 @@ export function Meter(props: { label: string; used: number; total: number; text:
 }
 
 const ADVICE: Record<string, string> = {
-  UNREACHABLE: "This page tries again by itself.",
   UNAVAILABLE: "Most control nodes must run and reach each other. `prismctl info` shows them.",
   PERMISSION_DENIED: "Your token's role does not allow this. Ask an admin for another token.",
   QUOTA_EXCEEDED: "Delete what you no longer need, or ask an operator for a higher limit. New sandboxes can wait: see “More settings”.",

@@ -12,7 +12,7 @@ const POLL_MS = 5000;
 export function describeLag({ steps, sinceTime, reason = "" }: ProtectionLag): string {
   const age = sinceTime && duration((Date.now() - Date.parse(sinceTime)) / 1000);
   const amount = [steps && plural(steps, "step"), age].filter(Boolean).join(" and ");
-  return `Protection ${amount ? `lags by ${amount}` : "is incomplete"}: ${escapeControls(reason)}.`;
+  return `Protection ${amount ? `lags by ${amount}` : "is incomplete"}: ${escapeControls(reason) || "replication is in progress"}.`;
 }
 
 /** Shows a warning while the steps of a sandbox cannot be replicated. `shown` is a problem that the page already shows. */

@@ -1,8 +1,6 @@
 // Formats the command, output and result of a step.
-import { escapeControls } from "../format";
+import { escapeControls, quote } from "../format";
 import type { Step } from "./data";
-
-const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'"'"'`)}'`);
 
 const SCRIPT_OPTIONS = ["-c", "-lc", "-l -c", "--login -c"];
 /** The programs for which these options are followed by a script. */

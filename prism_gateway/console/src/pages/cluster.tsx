@@ -88,7 +88,7 @@ function Health({ cluster, nodes }: Overview) {
       ) : (
         <span>
           {leader?.name} leads {plural(cluster.controlNodes?.length, "control node")},
-          and {plural(nodes.length, "node")} can run sandboxes.
+          and {plural(nodes.filter((node) => !node.cordoned).length, "node")} can run sandboxes.
         </span>
       )}
     </section>

@@ -30,8 +30,13 @@ const ROLES: [string, string][] = [
 ];
 const OPERATOR: [string, string] = ["ROLE_OPERATOR", "Operator: manage the cluster and all projects"];
 
+function expiry({ expireTime }: Token): string {
+  if (!expireTime) return "never";
+  return Date.parse(expireTime) > Date.now() ? until(expireTime) : "expired";
+}
+
 export function TokensPage() {
-  const { tokensRequired } = useContext(SessionContext);
+  const { tokensRequired, caller } = useContext(SessionContext);
   const [isCreating, setCreating] = useState(false);
   const [created, setCreated] = useState<Created>();
   const [changed, setChanged] = useState<{ token: Token; isRemoval: boolean }>();
@@ -76,7 +81,7 @@ export function TokensPage() {
                 <td>{enumLabel(token.role, "ROLE_")}</td>
                 <td class="wide">{token.role === "ROLE_OPERATOR" ? "all" : token.project || "default"}</td>
                 <td title={dateTime(token.lastUseTime)}>{token.lastUseTime ? ago(token.lastUseTime) : "–"}</td>
-                <td class="wide" title={dateTime(token.expireTime)}>{token.expireTime ? until(token.expireTime) : "never"}</td>
+                <td class="wide" title={dateTime(token.expireTime)}>{expiry(token)}</td>
                 <td class="end">
                   <Menu label={`Actions for ${token.name}`}>
                     <button type="button" onClick={() => setChanged({ token, isRemoval: false })}>New secret…</button>
@@ -98,6 +103,11 @@ export function TokensPage() {
             if (changed.isRemoval) {
               await remove(path);
               reload();
+            } else if (changed.token.id === caller?.tokenId) {
+              throw new Error(
+                "You are signed in with this token, so your session would end before you could copy the new secret. "
+                + "Use prismctl token rotate.",
+              );
             } else {
               show(await post<Created>(`${path}:rotate`));
             }

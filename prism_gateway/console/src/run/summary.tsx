@@ -148,6 +148,9 @@ export function Tasks({ view, summary: { groups = [], groupBy = "", groupKeys, g
   );
 }
 
+/** Returns a pattern that matches a path. Patterns cannot contain "?", "[" or "{", so "*" stands for them. */
+const patternOf = (path: string): string => path.replace(/[*?[{]+/g, "*").replace(/(.)\/$/, "$1");
+
 export function Paths({ view, summary: { paths = [], pathSampleSize, total, score } }: SummaryProps) {
   if (!paths.length) return <Empty title="No changed paths were found"><p>Only finished episodes count here.</p></Empty>;
   const share = ({ histories = 0 }: Statistics) => `${((100 * histories) / (pathSampleSize || total?.histories || 1)).toFixed(1)}%`;
@@ -162,7 +165,7 @@ export function Paths({ view, summary: { paths = [], pathSampleSize, total, scor
         <tbody>
           {paths.map(({ path, statistics: each }) => (
             <tr key={path}>
-              <td><a class="mono clamp" href={viewLink(view, { tab: "", changed: path.replace(/(.)\/$/, "$1") })}>{escapeControls(path)}</a></td>
+              <td><a class="mono clamp" href={viewLink(view, { tab: "", changed: patternOf(path) })}>{escapeControls(path)}</a></td>
               <td class="wide end">{share(each)}<span class="bar"><span style={{ width: share(each) }} /></span></td>
               <td class="end">{count(each.histories)}</td>
               <td class="end">{scoreText(each.meanScore)}</td>

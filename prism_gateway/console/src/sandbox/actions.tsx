@@ -115,7 +115,7 @@ function Fork({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
         if (!signal.aborted) location.hash = link(`sandboxes/${copy.id}`);
       }}
     >
-      <p>The new sandbox has a copy of all files. Running programs are not copied.</p>
+      <p>The new sandbox has a copy of all files. Running programs are copied only if they can be saved.</p>
       <Field label="Name of the new sandbox" hint={NAME_HINT}>
         {(id) => <input id={id} name="name" pattern={NAME} autocomplete="off" />}
       </Field>

@@ -1,6 +1,7 @@
 // Shows a small file, and saves changes to it.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { request } from "../api";
+import { escapeControls } from "../format";
 import { notify } from "../notices";
 import { Dialog, Loading, Problem } from "../ui";
 
@@ -26,7 +27,8 @@ function takeDraft(link: string): string | undefined {
   return draft;
 }
 
-export function Editor({ link, path, onClose }: { link: string; path: string; onClose: () => void }) {
+export function Editor({ link, path: rawPath, onClose }: { link: string; path: string; onClose: () => void }) {
+  const path = escapeControls(rawPath);
   const [text, setText] = useState<string>();
   const [draft, setDraft] = useState<string>();
   const [error, setError] = useState<unknown>();

@@ -1,7 +1,7 @@
 // The files of a sandbox: browse, upload and download them, and edit small ones.
 import { useState } from "preact/hooks";
 import { address, fullName, get, link, encodeSegment, post, remove } from "../api";
-import { ago, bytes, dateTime, escapeControls } from "../format";
+import { ago, bytes, dateTime, escapeControls, quote } from "../format";
 import { attempt } from "../notices";
 import { toApiError, useClock, useData, useRoute } from "../state";
 import type { FileInfo, Sandbox } from "../types";
@@ -75,6 +75,8 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
   });
   const upload = (files: Iterable<File>) =>
     uploadAll([...files], (file) => address(base, { path: join(directory, file.name) }), setUploads, reload);
+  // The sandbox chooses the names of its directories, and the user runs the command on their own machine.
+  const target = escapeControls(quote(`${fullName(sandbox)}:${join(directory, "")}`));
   const names = directory.split("/").filter(Boolean);
   return (
     <section
@@ -133,7 +135,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
       {error && <Problem error={error} retry={error.status === 404 ? () => setDirectory("/") : reload} />}
       {!data && !error && <Loading />}
       {data?.length === 0 && (
-        <Empty title="This directory is empty" line={`prismctl cp ./file ${fullName(sandbox)}:${directory}/`}>
+        <Empty title="This directory is empty" line={`prismctl cp ./file ${target}`}>
           <p>Drop files here, or choose Upload.</p>
         </Empty>
       )}

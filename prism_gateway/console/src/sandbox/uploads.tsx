@@ -48,10 +48,12 @@ export async function uploadAll(
   onDone: () => void,
 ): Promise<void> {
   const uploads = files.map((file) => ({ name: file.name, sent: 0, size: file.size }));
+  // A link has the project of the page, which the user can change during the uploads.
+  const links = files.map(linkOf);
   for (const [index, file] of files.entries()) {
     onChange(uploads.filter((each) => each.sent >= 0).map((each) => ({ ...each })));
     try {
-      await send("PUT", linkOf(file), file, (sent) => {
+      await send("PUT", links[index], file, (sent) => {
         uploads[index].sent = sent;
         onChange(uploads.filter((each) => each.sent >= 0).map((each) => ({ ...each })));
       });

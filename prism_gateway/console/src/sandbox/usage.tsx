@@ -21,11 +21,13 @@ const readSample = (time = "", cpuTime = "0", memory = 0, disk = 0): Sample => (
   time: Date.parse(time) / 1000, cpuTime: Number.parseFloat(cpuTime), memory, disk,
 });
 
-/** Appends the new samples from the usage of a sandbox. */
+/** Adds the samples from the usage of a sandbox. */
 export function addSamples(samples: Sample[], { usage }: Sandbox): void {
   if (!usage?.measureTime) return;
   const history = usage.history?.map((each) => readSample(each.time, each.cpuTime, each.memoryBytes, each.diskBytes));
   const now = readSample(usage.measureTime, usage.cpuTime, usage.memoryBytes, usage.diskBytes);
+  // After an interruption, a current sample can arrive before the history that fills the gap.
+  while (history?.length && samples.length && samples.at(-1)!.time >= history[0].time) samples.pop();
   for (const sample of [...(history ?? []), now]) {
     if (samples.length && samples.at(-1)!.time >= sample.time) continue;
     if (samples.length > 1 && samples.at(-2)!.time > sample.time - STEP_S) samples.pop();

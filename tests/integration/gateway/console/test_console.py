@@ -197,6 +197,17 @@ def test_new_file_and_rename_do_not_replace_a_file(
     expect(page.get_by_label("Text of /workspace/new")).to_be_empty()
 
 
+def test_command_to_copy_quotes_the_name_of_a_directory(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    served.call("POST", f"sandboxes/{sandbox.id}/files:makeDirectory", {"path": "/workspace/$(id)"})
+    page.goto(f"/#/sandboxes/{sandbox.id}/files")
+    click(page, "$(id)")
+    page.get_by_text("This directory is empty").wait_for()
+    command = page.locator(".command code").inner_text()
+    assert command == f"prismctl cp ./file '{sandbox.name}:/workspace/$(id)/'"
+
+
 def test_editor_keeps_the_line_ends_of_a_file(
     page: Page, served: Gateway, sandbox: Sandbox
 ) -> None:
@@ -389,10 +400,24 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_label("Role").select_option("ROLE_VIEWER")
     click(page, "Create")
     secret = page.locator(".health code").inner_text()
+    # A new secret for the session's own token would end the session before anybody could copy it.
+    page.get_by_label("Actions for me").click()
+    click(page, "New secret…")
+    click(page, "Replace")
+    page.get_by_text("You are signed in with this token").wait_for()
+    click(page, "Cancel")
     # A link does not replace the session by itself.
     page.goto(f"/#token={secret}")
     page.get_by_role("heading", name="Sign in as reader?").wait_for()
     assert page.request.get("/session").json()["caller"]["name"] == "me"
+    click(page, "Stay signed in as me")
+    # A token of another project can have the same name.
+    headers = {"authorization": f"Bearer {token}"}
+    served.client.request("POST", "/v1/projects", {"name": "team"}, headers=headers)
+    body = {"name": "me", "role": "ROLE_USER", "project": "team"}
+    namesake = served.client.request("POST", "/v1/tokens", body, headers=headers).json["secret"]
+    page.goto(f"/#token={namesake}")
+    page.get_by_role("heading", name="Sign in as me?").wait_for()
     click(page, "Stay signed in as me")
     page.get_by_text("The cluster is healthy").wait_for()
     with page.expect_event("load"):
@@ -413,7 +438,6 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_text("There are no sandboxes yet").wait_for()
     assert page.evaluate('"draft of reader" in sessionStorage')
 
-    headers = {"authorization": f"Bearer {token}"}
     tokens = served.client.request("GET", "/v1/tokens", headers=headers).json["tokens"]
     [reader] = (each["id"] for each in tokens if each["name"] == "reader")
     served.client.request("DELETE", f"/v1/tokens/{reader}", headers=headers)
