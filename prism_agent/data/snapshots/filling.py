@@ -151,7 +151,9 @@ def cost_of_filling(tree: Tree) -> int:
     return memory_bytes_of(tree) + pieces * _PIECE_COST_BYTES + size_bytes // DATA_DISCOUNT
 
 
-def fill(disk: NewDisk, tree: Tree, read: Callable[[Piece], bytes]) -> None:
+def fill(
+    disk: NewDisk, tree: Tree, read: Callable[[Piece], bytes], on_part: Callable[[], None]
+) -> None:
     """Write files to a new disk that nothing else uses. Blocking.
 
     Each file is new, and is in a directory that was created here. So no link leads outside.
@@ -160,13 +162,14 @@ def fill(disk: NewDisk, tree: Tree, read: Callable[[Piece], bytes]) -> None:
         disk: Has the result of `new_disk`.
         tree: The files.
         read: Returns the data of a piece. If it raises, the call ends.
+        on_part: Called for each file and directory. If it raises, the call ends.
 
     Raises:
         OSError: They cannot be written.
     """
     top = disk.open()
     try:
-        set_properties(top, create_files(top, tree, disk.add_symlink, read))
+        set_properties(top, create_files(top, tree, disk.add_symlink, read, on_part))
     finally:
         os.close(top)
 
@@ -187,6 +190,7 @@ def create_files(
     linked = dict[int, Placed]()
     placed = list[Placed]()
     for path in tree:
+        on_part()
         parent_path, _, name = path.rpartition(b"/")
         if path not in UPPERS and path != VOLUME:
             with _opened(disk, parent_path or b".") as parent:

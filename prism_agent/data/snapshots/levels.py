@@ -9,6 +9,7 @@ from typing import Final, Self
 from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.disks.disk import BLOCK_BYTES
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import (
     NewDisk,
@@ -42,6 +43,8 @@ from prism_contract.limits import MIB
 
 #: With more inodes, the check for an unchanged disk would slow down the saves of a changed one.
 _INODES_MAX: Final = 4096
+#: Filling a disk reports its progress after this many files, even if they have no data.
+_FILES_PER_REPORT: Final = 1000
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = pool_size(32)
 #: Memory limit for the cached trees of one process. Eviction is LRU.
@@ -124,6 +127,7 @@ class Levels:
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
         pin_to_process(cost_of_filling(tree))
         done_bytes = 0
+        file_count = 0
         is_writing = True
 
         def read(piece: Piece) -> bytes:
@@ -135,8 +139,16 @@ class Levels:
             is_writing = True
             return data
 
+        def count_file() -> None:
+            nonlocal file_count, is_writing
+            file_count += 1
+            if not file_count % _FILES_PER_REPORT:
+                is_writing = False
+                progress.report(done_bytes + BLOCK_BYTES * file_count)
+                is_writing = True
+
         try:
-            fill(disk, tree, read)
+            fill(disk, tree, read, count_file)
         except OSError as error:
             if is_writing and is_refused_by_disk(error):
                 text = f"the files of the snapshot do not fit on its disk: {error.strerror}"

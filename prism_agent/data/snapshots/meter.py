@@ -136,35 +136,40 @@ class SnapshotMeter:
 @job()
 def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement, float]:
     began_s = time.thread_time()
+    # Two sets, because a file can contain an index. Its chunk then has the id of that layer.
+    layers = set[str]()
     counted = set[str]()
 
     def count(snapshot: Snapshot) -> int:
-        size_bytes = _new_bytes(chunks, snapshot.blobs, counted)
-        return size_bytes if counted >= {*snapshot.blobs} else snapshot.data_bytes
+        size_bytes = _new_bytes(chunks, snapshot.blobs, layers, counted)
+        return size_bytes if layers >= {*snapshot.blobs} else snapshot.data_bytes
 
     for_quota = [it for it in data.snapshots if it.kind != SNAPSHOT_KIND_PAUSED]
     sizes = {it.reference: count(it) for it in for_quota}
-    if kept_bytes := sum(_new_bytes(chunks, stack, counted) for stack in data.stacks):
+    if kept_bytes := sum(_new_bytes(chunks, stack, layers, counted) for stack in data.stacks):
         sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
     contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in for_quota)))}
     paused = {it.reference: count(it) for it in data.snapshots if it.kind == SNAPSHOT_KIND_PAUSED}
     return _Measurement(None, sizes, contents, paused), time.thread_time() - began_s
 
 
-def _new_bytes(chunks: ChunkStore, blobs: Iterable[str], counted: set[str]) -> int:
+def _new_bytes(
+    chunks: ChunkStore, blobs: Iterable[str], layers: set[str], counted: set[str]
+) -> int:
     """Return the size of the chunks of the given layers that were not counted yet. Blocking.
 
     Args:
         chunks: Has the layers.
         blobs: The layers. Removed layers are skipped.
-        counted: The ids of layers, and the digests of chunks. This call adds to the set.
+        layers: The ids of the layers that were counted. This call adds to the set.
+        counted: The same for the digests of chunks.
     """
     size_bytes = 0
-    for blob_id in (each for each in blobs if each not in counted):
+    for blob_id in (each for each in blobs if each not in layers):
         with contextlib.suppress(FileNotFoundError):
             index = chunks.open(blob_id).index
             check_allowance((len(counted) + index.count) * PART_BYTES)
-            counted.add(blob_id)
+            layers.add(blob_id)
             size_bytes += len(index.data)
             for number in range(index.count):
                 if (name := index.name(number)) not in counted:

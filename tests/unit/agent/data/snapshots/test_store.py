@@ -1,7 +1,9 @@
 """Snapshots on one node: complete or not there, whatever happens during a copy."""
 
 import asyncio
+import errno
 import os
+import stat
 import threading
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,14 +13,18 @@ import pytest
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK, SNAPSHOT_KIND_PAUSED
 
 from prism_agent.api import commits
+from prism_agent.data.chunks.store import Draft
+from prism_agent.data.snapshots.filling import NewDisk
+from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.snapshots.tree import UPPERS
+from prism_agent.data.snapshots.tree import UPPERS, Directory, File
+from prism_agent.data.workers.grants import Progress
 from prism_contract.errors import AlreadyExistsError, SandboxGoneError
 from prism_contract.limits import MIB
 from tests.rigs.stores import data_in, query, records_in
-from tests.unit.agent.data.snapshots.builders import open_store, snapshot
+from tests.unit.agent.data.snapshots.builders import PLAIN, ROOT, open_store, snapshot
 
 
 @pytest.fixture
@@ -148,3 +154,35 @@ async def test_a_paused_sandbox_pays_for_the_data_of_a_removed_snapshot(
     await meter.measure()
     assert sum(it.size_bytes for it in store.charges()) == pytest.approx(first.data_bytes, rel=0.01)
     assert not meter.sizes()
+
+
+async def test_a_layer_counts_although_an_older_snapshot_has_its_index_as_a_file(
+    store: SnapshotStore,
+) -> None:
+    """The id of a layer is the digest of its index, and a tenant can compute that in advance."""
+    chunks = store.layers.chunks
+    data = bytes(100_000)
+    for name in ("a.1/large", "a.1/older"):
+        draft = Draft(chunks)
+        draft.add(data)
+        blob_id = draft.finish(len(data))
+        chunks.keep(draft.directory, blob_id)
+        await store.put(snapshot(name, layers=((blob_id, 0),)), waits_for_disk=False)
+        data = bytes(chunks.open(blob_id).index.data)
+    meter = SnapshotMeter(store, tuple)
+    await meter.measure()
+    assert meter.sizes()["snapshot://a.1/large"] > 100_000
+
+
+def test_filling_a_disk_with_empty_files_ends_when_the_node_is_full(tmp_path: Path) -> None:
+    (upper := tmp_path / os.fsdecode(ROOT)).mkdir(parents=True)
+    files = {b"%d" % it: File(stat.S_IFREG, link=1) for it in range(2000)}
+    levels = Mock(tree=lambda _: {ROOT: Directory(PLAIN, b"", files)})
+    progress = Progress(Mock(side_effect=OSError(errno.ENOSPC, "the node is full")))
+    top = os.open(tmp_path, os.O_RDONLY)
+    try:
+        with pytest.raises(OSError, match="the node is full"):
+            Levels.fill_disk(levels, (), True, NewDisk(top), progress)
+    finally:
+        os.close(top)
+    assert len(os.listdir(upper)) < len(files)
