@@ -48,6 +48,11 @@ def generate_id(prefix: str) -> str:
     return f"{prefix}-{os.urandom(10).hex()}"
 
 
+def is_id(value: str, prefix: str) -> bool:
+    """Return whether a text has the form that `generate_id` creates."""
+    return re.fullmatch(rf"{prefix}-[0-9a-f]{{20}}", value) is not None
+
+
 def validate_id(value: str, prefix: str, field: str) -> None:
     """Check that an id has the form that `generate_id` creates.
 
@@ -56,7 +61,7 @@ def validate_id(value: str, prefix: str, field: str) -> None:
     Raises:
         InvalidArgumentError: The id has another form.
     """
-    if not re.fullmatch(rf"{prefix}-[0-9a-f]{{20}}", value):
+    if not is_id(value, prefix):
         raise InvalidArgumentError(
             f"{field}: {shorten(value)} is not an id: use {prefix}- and 20 hexadecimal digits",
             field=field,

@@ -34,6 +34,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
+from prism_contract.names import is_id
 from prism_contract.numerals import parse_decimal
 
 #: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
@@ -289,9 +290,10 @@ def rm(settings: Settings, names: options.Names) -> None:
     """Remove the histories of deleted sandboxes. Sandboxes that started from their steps stay."""
 
     def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
-        client.call(
-            lambda stubs: stubs.histories.DeleteHistory, pb.DeleteHistoryRequest(sandbox=name)
-        )
+        # A retry needs the id: after the removal, the name can mean an older history.
+        sandbox_id = name if is_id(name, "sb") else _get(client, name).sandbox_id
+        request = pb.DeleteHistoryRequest(sandbox=sandbox_id)
+        client.call(lambda stubs: stubs.histories.DeleteHistory, request)
         return True, []
 
     remove_each(settings, names, remove)

@@ -20,6 +20,7 @@ from prism_client.enums import enum_name
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
 from prism_contract.limits import PAGE_SIZE_MAX
+from prism_contract.names import is_id
 
 logger = logging.getLogger(__name__)
 
@@ -306,7 +307,10 @@ class AsyncHistories:
             NotFoundError: The sandbox has no history.
             WrongStateError: The sandbox still exists.
         """
-        request = pb.DeleteHistoryRequest(sandbox=check_text("sandbox", sandbox))
+        # A retry needs the id: after the removal, the name can mean an older history.
+        if not is_id(check_text("sandbox", sandbox), "sb"):
+            sandbox = (await self.get(sandbox)).sandbox_id
+        request = pb.DeleteHistoryRequest(sandbox=sandbox)
         await self._connection.call(lambda stubs: stubs.histories.DeleteHistory, request)
 
 

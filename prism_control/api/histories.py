@@ -200,8 +200,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     ) -> empty_pb2.Empty:
         """Remove a history, and the names of the snapshots of its steps."""
         validation.check_reference(request.sandbox, "sandbox")
+        found = await self._resolve(await self._owner(context), request.sandbox)
+        # All attempts use the id: after the removal, the name can mean an older history.
         return await self._api.forwarder.call(
-            request,
+            pb.DeleteHistoryRequest(sandbox=found.row.id),
             context,
             lambda request, _left_s: self._delete(request, context),
             accept_missing,

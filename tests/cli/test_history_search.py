@@ -9,6 +9,7 @@ from typing import Any
 import duckdb
 import pytest
 import yaml
+from google.protobuf import empty_pb2
 from prism.history.v1 import history_pb2 as pb
 
 from prism_client import Prism
@@ -161,3 +162,13 @@ def test_an_export_by_names_has_each_existing_history_once(inline: Run, fake: Fa
     done = inline("history", "export", "old", "n0", "n0", status=1)
     assert len(done.stdout.splitlines()) == 1
     assert b"old: expired" in done.stderr
+
+
+def test_a_history_is_removed_by_its_id_so_that_a_retry_spares_older_ones(
+    inline: Run, fake: FakePrism
+) -> None:
+    fake.answers["DeleteHistory"] = empty_pb2.Empty()
+    inline("history", "rm", "web")
+    with Prism(fake.address) as prism:
+        prism.histories.delete("web")
+    assert [it.sandbox for it in fake.requests("DeleteHistory")] == ["sb-web", "sb-web"]

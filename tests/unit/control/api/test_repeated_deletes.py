@@ -16,6 +16,7 @@ from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.recordings import RecordingServicer
 from prism_control.calls.context import ApiContext
+from prism_control.state.archive_commands import RemoveHistories
 from tests.rigs.leader import CALL, Leader
 
 Delete = Callable[[ApiContext], Awaitable[object]]
@@ -24,9 +25,6 @@ DELETES: dict[str, Delete] = {
     "node": lambda api: NodeServicer(api, Mock()).DeleteNode(DeleteNodeRequest(node="x"), CALL),
     "node group": lambda api: NodeGroupServicer(api).DeleteNodeGroup(
         DeleteNodeGroupRequest(name="x"), CALL
-    ),
-    "history": lambda api: HistoryServicer(api).DeleteHistory(
-        DeleteHistoryRequest(sandbox="x"), CALL
     ),
     "recording": lambda api: RecordingServicer(api).DeleteRecording(
         DeleteRecordingRequest(name="x"), CALL
@@ -55,3 +53,26 @@ async def test_a_missing_object_is_an_error_only_if_no_attempt_can_have_removed_
     )
     await DELETES[kind](api)
     assert not failures
+
+
+async def test_a_repeated_delete_spares_an_older_history_of_the_same_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.calls.forward._RETRY_PAUSE_S", 0)
+    rows = {
+        key: Mock(id=key, owner="", create_ms=number) for number, key in enumerate(("old", "new"))
+    }
+    for row in rows.values():
+        row.name = "x"
+    leader = Leader()
+    monkeypatch.setattr(type(leader.machine.histories), "of_owner", lambda *_: rows)
+
+    def lose_answer(command: RemoveHistories, _size: int) -> None:
+        del rows[command.sandbox_ids[0]]
+        raise OutcomeUnknownError("the leader has changed")
+
+    service = HistoryServicer(replace(leader.api, submit=AsyncMock(side_effect=lose_answer)))
+    with pytest.raises(NotFoundError):
+        await service.DeleteHistory(DeleteHistoryRequest(sandbox="y"), CALL)
+    await service.DeleteHistory(DeleteHistoryRequest(sandbox="x"), CALL)
+    assert list(rows) == ["old"]
