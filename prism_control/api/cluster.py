@@ -5,7 +5,7 @@ GetCluster, WatchCluster and ListControlNodes work without a leader too.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -19,6 +19,7 @@ from prism_contract.errors import (
     NotLeaderError,
     PrismError,
     TooManyCallsError,
+    TooManyWrongTokensError,
     UnauthenticatedError,
 )
 from prism_contract.limits import AMOUNT_MAX
@@ -40,7 +41,17 @@ _WATCH_PAUSE_S: Final = 1.0
 _LEADER_TIMEOUT_S: Final = 1.0
 #: The leader is asked with the token and the deadline of one watch. These errors end only that
 #: watch: otherwise one project could make all others see a cluster without a leader.
-_ERRORS_OF_WATCH: Final = (DeadlineError, TooManyCallsError, UnauthenticatedError)
+#: They are compared by reason, because an error from the leader is a RemoteError. NotLeaderError
+#: means that the client has marked its call as forwarded.
+_ERRORS_OF_WATCH: Final = frozenset(
+    {
+        DeadlineError.reason,
+        NotLeaderError.reason,
+        TooManyCallsError.reason,
+        TooManyWrongTokensError.reason,
+        UnauthenticatedError.reason,
+    }
+)
 _NO_FINDINGS: Final = cluster_pb2.Finding(
     topic="Protection",
     text="unknown, like speed and disks, because no leader answers",
@@ -126,7 +137,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 if time.monotonic() >= watched.due_s:
                     status = self._status()
                     await self._add_view_of_leader(status, context, _ERRORS_OF_WATCH)
-                    await self._warn_of_unreachable_regions(status, context)
+                    await self._warn_of_unreachable_regions(status, context, _ERRORS_OF_WATCH)
                     watched.update(status)
             if sent_changes != watched.changes:
                 sent_changes = watched.changes
@@ -141,7 +152,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         return status
 
     async def _warn_of_unreachable_regions(
-        self, status: cluster_pb2.Cluster, context: Context
+        self, status: cluster_pb2.Cluster, context: Context, raises: Collection[str] = ()
     ) -> None:
         """Add a warning for each region that does not answer. Only the leader calls them."""
         if not status.leader_id or not self._view.is_region():
@@ -149,7 +160,9 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         try:
             async with asyncio.timeout(_LEADER_TIMEOUT_S):
                 answer = await self._view.list_regions(region_pb2.ListRegionsRequest(), context)
-        except (PrismError, TimeoutError):
+        except (PrismError, TimeoutError) as error:
+            if isinstance(error, PrismError) and error.reason in raises:
+                raise
             return
         # A response that was forwarded from the leader is still encoded.
         if isinstance(answer, bytes):
@@ -165,7 +178,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self,
         status: cluster_pb2.Cluster,
         context: Context,
-        raises: tuple[type[PrismError], ...] = (),
+        raises: Collection[str] = (),
     ) -> None:
         """Add the findings and the match indexes, which only the leader knows."""
 
@@ -180,7 +193,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 async with asyncio.timeout(_LEADER_TIMEOUT_S):
                     answer = await self._view.forwarder.call(request, context, local)
             except (PrismError, TimeoutError) as error:
-                if isinstance(error, raises):
+                if isinstance(error, PrismError) and error.reason in raises:
                     raise
         # A response that was forwarded from the leader is still encoded.
         if isinstance(answer, bytes):

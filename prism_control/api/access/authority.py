@@ -304,7 +304,9 @@ class Authority:
             table = self._table()
             if table is not None and table.required:
                 self._set_open(is_open=False)
-                self.last_uses.forget_removed(table)
+                # After a restart, the copy lacks the newest tokens until a leader confirms it.
+                if time.monotonic() - self._confirmed_s <= TRUST_S:
+                    self.last_uses.forget_removed(table)
                 self._end_calls(table)
             if not self._is_open:
                 # Use a timeout: calls with invalid tokens must be aborted even while no leader

@@ -129,6 +129,10 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             if row.id not in self._api.machine().tokens.rows:
                 text = f"token: it belongs to the region {region}: use --region {region}"
                 raise WrongStateError(text, field="token")
+            # With the new secret, the caller could act under the name of this person.
+            if row.is_login:
+                text = "token: it belongs to a login, so it cannot be rotated: revoke it instead"
+                raise WrongStateError(text, field="token")
             valid_ms = ttl_ms
             if valid_ms is None:
                 valid_ms = row.expire_ms - row.create_ms if row.expire_ms else 0
@@ -144,13 +148,17 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
     ) -> empty_pb2.Empty:
         """Revoke a token, also one of another region."""
         validation.check_reference(request.token, "token")
+        await latest_machine(self._api, context)
+        # All attempts use the id: after the removal, the name can mean a token of another project.
+        found, _ = self._find(request.token)
+        by_id = pb.RevokeTokenRequest(token=found.id)
 
         async def revoke(request: pb.RevokeTokenRequest, left_s: float) -> empty_pb2.Empty:
             row, _ = self._find(request.token)
             await self._api.submit(RemoveToken(row.id), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, revoke, accept_missing)
+        return await self._api.forwarder.call(by_id, context, revoke, accept_missing)
 
     async def EndLogin(self, request: pb.EndLoginRequest, context: Context) -> empty_pb2.Empty:
         """Remove the caller's token, if it comes from a login with the identity provider."""

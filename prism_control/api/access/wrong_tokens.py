@@ -118,4 +118,12 @@ def address_of(peer: str) -> str:
     address = peer_address(peer)
     if address is None or ":" not in address.host:
         return address.host if address else peer
-    return str(ipaddress.ip_network((address.host, _IPV6_PREFIX), strict=False))
+    return network_of(ipaddress.IPv6Address(address.host))
+
+
+def network_of(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
+    """Return what counts as one client: an IPv4 address, or the network of an IPv6 address."""
+    if isinstance(address, ipaddress.IPv4Address):
+        return str(address)
+    network = ipaddress.IPv6Network((int(address), _IPV6_PREFIX), strict=False)
+    return str(address.ipv4_mapped or network)

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
 from prism_contract.errors import TooManyCallsError
-from prism_control.api.access.wrong_tokens import address_of
+from prism_control.api.access.wrong_tokens import address_of, network_of
 from prism_control.batching.fair_queue import FairQueue
 
 #: Maximum concurrent calls to the provider. A provider that hangs must not use up memory.
@@ -103,15 +103,16 @@ def last_public_address(addresses: str) -> str:
     """Return the client's address from the list that a gateway reports; empty if it is empty.
 
     Each proxy appends the address of its peer. The client can forge all earlier entries. Proxies of
-    the same site have private addresses.
+    the same site have private addresses. For a public IPv6 address, the result is its network.
     """
     entries = [each.strip() for each in addresses.split(",")]
     for each in reversed(entries):
         try:
-            if ipaddress.ip_address(each).is_global:
-                return each
+            address = ipaddress.ip_address(each)
         except ValueError:
             break
+        if address.is_global:
+            return network_of(address)
     return entries[-1]
 
 

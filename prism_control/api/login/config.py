@@ -102,12 +102,14 @@ class LoginConfigFile:
                 logger.error("--login-config: %s", _describe(self._path, error))
         return self._config
 
-    def _find_version(self) -> tuple[int, int, int]:
+    def _find_version(self) -> tuple[int, ...]:
         try:
             status = self._path.stat()
         except OSError:
-            return 0, 0, 0
-        return status.st_mtime_ns, status.st_ino, status.st_size
+            return ()
+        # A file that could not be read may be readable after chmod or chown.
+        access = status.st_mode, status.st_uid, status.st_gid
+        return status.st_mtime_ns, status.st_ino, status.st_size, *access
 
 
 def read_config(path: Path) -> LoginConfig:

@@ -104,8 +104,10 @@ async def verify(
     Raises:
         UnauthenticatedError: The token is not valid.
     """
-    if not isinstance(id_token, str) or len(id_token) > _TOKEN_LENGTH_MAX:
+    if not isinstance(id_token, str):
         raise _refused("the provider has sent none; check that `scopes` has openid")
+    if len(id_token) > _TOKEN_LENGTH_MAX:
+        raise _refused(f"it has more than {_TOKEN_LENGTH_MAX} characters")
     try:
         header = jwt.get_unverified_header(id_token)
         algorithm = header.get("alg")

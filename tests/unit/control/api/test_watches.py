@@ -7,9 +7,17 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
+from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import CompactedError, NoLeaderError, TooManyCallsError
+from prism_contract.errors import (
+    CompactedError,
+    NoLeaderError,
+    NotLeaderError,
+    PrismError,
+    TooManyCallsError,
+)
+from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.api.cluster import ClusterServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.batching.rates import WatchRates
@@ -66,15 +74,37 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
     assert last.findings[0].text[:7] == "unknown"
 
 
-async def test_a_project_with_too_many_calls_does_not_hide_the_leader_from_other_watches() -> None:
+@pytest.mark.parametrize(
+    "error",
+    [
+        TooManyCallsError("too many"),
+        RemoteError(to_status(TooManyCallsError("the leader gets too many"))),
+        NotLeaderError("the call claims to be forwarded"),
+    ],
+)
+async def test_a_project_with_too_many_calls_does_not_hide_the_leader_from_other_watches(
+    error: PrismError,
+) -> None:
     view = Mock(cluster=lambda: cluster_pb2.Cluster(leader_id="2"), machine=Machine, is_region=bool)
     answer = cluster_pb2.Cluster(findings=[{"text": "true"}])
-    view.forwarder.call = AsyncMock(side_effect=[TooManyCallsError("too many"), answer])
+    view.forwarder.call = AsyncMock(side_effect=[error, answer])
+    servicer = ClusterServicer(view)
+    request = cluster_pb2.WatchClusterRequest()
+    with pytest.raises(type(error)):
+        await anext(servicer.WatchCluster(request, CALL))
+    assert (await anext(servicer.WatchCluster(request, CALL))).findings == answer.findings
+
+
+async def test_a_project_with_too_many_calls_does_not_hide_a_region_from_other_watches() -> None:
+    view = Mock(cluster=lambda: cluster_pb2.Cluster(leader_id="2"), machine=Machine)
+    view.forwarder.call = AsyncMock(return_value=cluster_pb2.Cluster())
+    answer = region_pb2.ListRegionsResponse(regions=[{"name": "west", "problem": "silent"}])
+    view.list_regions = AsyncMock(side_effect=[TooManyCallsError("too many"), answer])
     servicer = ClusterServicer(view)
     request = cluster_pb2.WatchClusterRequest()
     with pytest.raises(TooManyCallsError):
         await anext(servicer.WatchCluster(request, CALL))
-    assert (await anext(servicer.WatchCluster(request, CALL))).findings == answer.findings
+    assert "west" in (await anext(servicer.WatchCluster(request, CALL))).warnings[0]
 
 
 async def test_watches_of_nodes_count_for_the_rate_of_their_project(

@@ -172,8 +172,20 @@ async def test_last_uses_outlast_a_restart_and_a_damaged_file_does_no_harm(tmp_p
         saving.cancel()
     assert uses.times_s.keys() == {"id-root"}
     assert Bench(tmp_path).authority.last_uses.times_s == uses.times_s
-    (tmp_path / "token-uses").write_bytes(b'{"id-root": "never"')
-    assert Bench(tmp_path).authority.last_uses.times_s == {}
+    for damaged in (b'{"id-root": "never"', b'{"id-\xff": 1}'):
+        (tmp_path / "token-uses").write_bytes(damaged)
+        assert Bench(tmp_path).authority.last_uses.times_s == {}
+
+
+async def test_last_uses_stay_while_a_restarted_node_catches_up(tmp_path: Path) -> None:
+    (tmp_path / "token-uses").write_bytes(b'{"id-later": 1}')
+    bench = Bench(tmp_path)
+    bench.add("root")
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(bench.authority.run())
+        await asyncio.sleep(0)  # it has made its first check
+        running.cancel()
+    assert bench.authority.last_uses.times_s == {"id-later": 1}
 
 
 async def test_tickets_need_more_than_the_digest_of_a_token(tmp_path: Path) -> None:

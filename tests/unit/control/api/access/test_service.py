@@ -2,7 +2,8 @@
 
 import hashlib
 import time
-from unittest.mock import Mock
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.access.v1 import access_pb2 as pb
@@ -10,10 +11,12 @@ from prism.access.v1 import access_pb2 as pb
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
+    OutcomeUnknownError,
     PermissionDeniedError,
     WrongStateError,
 )
 from prism_control.api.access.service import AccessServicer
+from prism_control.state.commands import Command
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.tokens import PutToken, TokenRow
@@ -147,3 +150,28 @@ async def test_a_name_that_two_projects_have_revokes_no_token() -> None:
     )
     with pytest.raises(InvalidArgumentError, match="several tokens"):
         await leader.service.RevokeToken(pb.RevokeTokenRequest(token="bob"), CALL)
+
+
+async def test_a_repeated_revocation_spares_the_token_of_that_name_in_another_project(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.calls.forward._RETRY_PAUSE_S", 0)
+    leader = Tokens()
+    leader.run(PutToken(TokenRow("tk-3", "bob", Role.USER, "", b"3")))
+
+    def lose_answer(command: Command, _size: int) -> None:
+        leader.run(command)
+        raise OutcomeUnknownError("the leader has changed")
+
+    api = replace(leader.api, submit=AsyncMock(side_effect=lose_answer))
+    service = AccessServicer(api, Mock(), Mock(), tuple)
+    await service.RevokeToken(pb.RevokeTokenRequest(token="bob"), CALL)
+    assert list(leader.machine.tokens.rows) == ["tk-0", "tk-1", "tk-2"]
+
+
+async def test_an_admin_cannot_take_over_the_login_of_a_person() -> None:
+    leader = Tokens()
+    leader.run(PutToken(TokenRow("tk-3", "ann@example.org#1", Role.USER, "", b"3")))
+    caller.identity.set(Caller("admin", Role.ADMIN, ""))
+    with pytest.raises(WrongStateError, match="login"):
+        await leader.service.RotateToken(pb.RotateTokenRequest(token="tk-3"), CALL)

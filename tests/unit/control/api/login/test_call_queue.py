@@ -87,6 +87,8 @@ def test_the_client_of_a_gateway_cannot_choose_its_address() -> None:
         "8.8.4.4": "8.8.4.4",
         "8.8.4.4, 8.8.8.8, 10.0.0.5": "8.8.8.8",
         "10.0.0.5, 10.0.0.6": "10.0.0.6",
+        "2a00:1450::1234, 10.0.0.5": "2a00:1450::/64",
+        "::ffff:8.8.4.4": "8.8.4.4",
         "8.8.8.8, unknown": "unknown",
     }.items():
         assert last_public_address(addresses) == expected

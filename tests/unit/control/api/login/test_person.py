@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -122,3 +123,18 @@ def test_a_changed_file_counts_at_once_unless_it_is_invalid(tmp_path: Path) -> N
     assert file.current() is changed
     path.unlink()
     assert file.current() is changed
+
+
+def test_a_file_that_could_not_be_read_counts_once_its_permissions_are_right(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "login.toml"
+    text = 'issuer = "https://login.example.org"\nclient-id = "prism"\n'
+    path.write_text(text + 'operators = ["former"]\n')
+    file = LoginConfigFile(path)
+    path.write_text(text)
+    path.chmod(0o000)
+    with patch.object(Path, "open", side_effect=PermissionError(13, "Permission denied")):
+        assert file.current().operators == {"former"}
+    path.chmod(0o600)
+    assert not file.current().operators
