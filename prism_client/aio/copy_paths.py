@@ -63,6 +63,8 @@ class LocalDestination:
     """
 
     def __init__(self, path: str, name: str) -> None:
+        if not path:  # otherwise the sandbox would choose the names in the working directory
+            raise ClientError("the destination is empty; use . for the working directory")
         path = with_slashes(path)
         real = resolve_local(path)
         self.directory = path

@@ -15,7 +15,12 @@ from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
-from prism_contract.errors import PrismError, SandboxGoneError, SandboxRestoredError
+from prism_contract.errors import (
+    PrismError,
+    SandboxGoneError,
+    SandboxRestoredError,
+    WrongStateError,
+)
 from prism_contract.limits import MIB
 
 #: Maximum number of bytes per output stream in a result. It protects this process's memory.
@@ -53,10 +58,11 @@ class AsyncExec(HintsMixin):
         self._exit: pb.ExecExit | None = None
         #: Whether the caller knows that the command has ended together with its sandbox.
         self._is_lost = False
+        self._is_disconnected = False
         #: Output that `lines` has received but not yielded, and the stream of its last piece.
         self._line = bytearray()
         self._line_stream: _Stream = "stdout"
-        #: Output that an interrupted `wait` has left for the next reader, and whether it was cut.
+        #: Output that was received for the next reader, and whether its beginning was dropped.
         self._unread: list[Output] = []
         self._is_unread_truncated = False
         #: The number of bytes at the start of `_line` that are known to have no line break.
@@ -140,21 +146,40 @@ class AsyncExec(HintsMixin):
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end."""
         async with self._receiving:
-            if self._unread:
-                return self._unread.pop(0)
-            if self._exit is not None:
-                return None
-            try:
-                received = await self._stream.receive()
-            except (SandboxGoneError, SandboxRestoredError):
-                self._is_lost = True
-                raise
-            if isinstance(received, pb.ExecExit):
-                self._exit = received
-                return None
+            return self._unread.pop(0) if self._unread else await self._receive_new()
+
+    async def _receive_new(self) -> Output | None:
+        """Like `_receive`, but read from the stream. The caller holds the lock."""
+        if self._exit is not None:
+            return None
+        # gRPC would raise CancelledError, although nobody has cancelled the caller.
+        if self._is_disconnected and not self._is_lost:
+            raise WrongStateError(f"disconnected from command {self.id}; attach to it again")
+        try:
+            received = await self._stream.receive()
+        except (SandboxGoneError, SandboxRestoredError):
+            self._is_lost = True
+            raise
+        if isinstance(received, pb.ExecExit):
+            self._exit = received
+            return None
         self._has_read = True
         is_error = received.stream == pb.OUTPUT_STREAM_STDERR
         return Output("stderr" if is_error else "stdout", received.data)
+
+    async def _wait_for_exit(self) -> None:
+        """Wait for the end of the command, and leave its output for other readers."""
+        size = 0
+        with self._reading():
+            while self._exit is None:
+                async with self._receiving:
+                    if (output := await self._receive_new()) is None:
+                        return
+                    self._unread.append(output)
+                    size += len(output.data)
+                    while size > OUTPUT_LIMIT_BYTES and self._unread:
+                        size -= len(self._unread.pop(0).data)
+                        self._is_unread_truncated = True
 
     async def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
         """Wait for the end of the command, and return how it ended.
@@ -189,7 +214,7 @@ class AsyncExec(HintsMixin):
                         del tail[: len(tail) - output_limit]
                         is_truncated = True
         except BaseException:
-            self._unread += (Output(name, bytes(data)) for name, data in buffers.items() if data)
+            self._unread[:0] = (Output(name, bytes(data)) for name, data in buffers.items() if data)
             self._is_unread_truncated = is_truncated
             raise
         ended = self._exit or pb.ExecExit()
@@ -290,6 +315,7 @@ class AsyncExec(HintsMixin):
 
     def disconnect(self) -> None:
         """Disconnect from the command. It keeps running or is killed, as `on_disconnect` says."""
+        self._is_disconnected = True
         self._stream.close()
 
     async def __aenter__(self) -> "AsyncExec":
@@ -298,12 +324,12 @@ class AsyncExec(HintsMixin):
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         try:
             if self._exit is None and not self._is_lost:
-                if await complete(self.kill, after=error) is not None:
+                if await complete(self.kill, after=error) is not None or self._is_disconnected:
                     return
                 # Wait for the exit, so that the command's ports and files are free after the block.
                 # But do not delay an error or a cancellation by attaching again.
                 if error is None or not self._stream.is_interrupted:
-                    await wait_for(self.wait(output_limit=0), _KILL_TIMEOUT_S)
+                    await wait_for(self._wait_for_exit(), _KILL_TIMEOUT_S)
         except (asyncio.TimeoutError, PrismError):
             if error is None:
                 raise

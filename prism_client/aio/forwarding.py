@@ -21,7 +21,7 @@ from prism_client.errors import ClientError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.addresses import Address
-from prism_contract.errors import PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
 #: Bytes per message: small compared with the flow-control window, and large compared with the
@@ -227,6 +227,7 @@ class PortForwarder:
                 async for _ in call:
                     return PortStream(call)
                 await _raise_for_status(call)
+                raise ClientError(f"the call to port {port} ended without a response")
             except grpc.aio.AioRpcError as rpc_error:
                 error = await self._connection.find_cause(rpc_error, link)
                 if link.direct and (link.refused(error) or error.reason == "NODE_UNREACHABLE"):
@@ -302,6 +303,9 @@ async def forward_port(
         The local address, such as "127.0.0.1:41234".
     """
     check_port(port)
+    if not 0 <= local_port <= 65535:
+        text = f"local_port must be from 0 to 65535, not {local_port}"
+        raise InvalidArgumentError(text, field="local_port")
     with socket.create_server(("127.0.0.1", local_port)) as listener:
         forwarder = PortForwarder(connection, sandbox)
         try:

@@ -399,8 +399,9 @@ async def start_grader(
     regional = connection.to(sandbox)
     try:
         sandbox = await wait_for_start(regional, sandbox)
-        removed = set(submission.removed)
-        for path in submission.removed:
+        # A directory above a mount cannot be removed, but its other contents can.
+        removed = {it for it in submission.removed if not any(_is_in(at, (it,)) for at in hidden)}
+        for path in sorted(removed):
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
                 await _remove(AsyncFiles(regional, sandbox.id), path)
         try:

@@ -16,6 +16,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import AsyncFiles, AsyncPrism, ClientError, NotFoundError, UnreachableError
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
+from prism_client.aio.copy_paths import LocalDestination
 from prism_client.aio.copying import Copier, OnProgress
 from prism_client.aio.snapshot_files import AsyncSnapshotFiles
 from prism_client.aio.streams.requests import RequestStream
@@ -189,3 +190,8 @@ async def test_nothing_exists_below_a_file() -> None:
     connection.timeout_s = 30.0
     assert not await AsyncFiles(connection, "web").exists("/etc/passwd/a")
     assert not await AsyncSnapshotFiles(connection, "task").exists("/etc/passwd/a")
+
+
+def test_an_empty_destination_does_not_open_the_working_directory_to_a_sandbox() -> None:
+    with pytest.raises(ClientError, match="empty"):
+        LocalDestination("", "report.txt")

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncExec
+from prism_client import AsyncExec, WrongStateError
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
@@ -141,3 +141,31 @@ async def test_a_command_can_be_used_after_a_wait_has_timed_out(connection: Conn
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(process.wait(), 0.001)
     assert (await process.communicate("input")).stdout == "input"
+
+
+async def test_the_end_of_a_block_leaves_the_unread_output() -> None:
+    received = asyncio.Queue[object]()
+    for data in (b"a\nb", b"c\n", b"d\n"):
+        received.put_nowait(pb.ExecOutput(data=data))
+    received.put_nowait(pb.ExecExit(signal=9))
+    stream = Mock(receive=received.get, missed_bytes=0, exec_id="ex-1")
+    async with AsyncExec(AsyncMock(), "web", stream) as process:
+        assert await anext(process.lines()) == "a"
+    assert process.exit_code == 137
+    assert (await process.wait()).stdout == "bc\nd\n"
+
+
+async def test_a_wait_after_a_disconnect_is_an_error_and_no_cancellation(
+    connection: Connection,
+) -> None:
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+
+    async def disconnect_in_block() -> None:
+        async with process:
+            process.disconnect()
+
+    assert [*await asyncio.gather(disconnect_in_block(), return_exceptions=True)] == [None]
+    (error,) = await asyncio.gather(process.wait(), return_exceptions=True)
+    assert isinstance(error, WrongStateError)

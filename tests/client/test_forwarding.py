@@ -88,3 +88,19 @@ async def test_a_sandbox_that_wakes_too_late_fails_only_one_connection(
 async def read_from(listener: socket.socket) -> bytes:
     reader, _writer = await asyncio.open_connection(*listener.getsockname())
     return await reader.read()
+
+
+async def test_a_call_that_ends_without_a_response_is_not_repeated_forever() -> None:
+    link = Mock(direct=None)
+    call = AsyncMock(cancel=Mock())
+    call.code.return_value = grpc.StatusCode.OK
+    link.stubs.sandboxes.ForwardPort.side_effect = [call]
+    connection = Mock(route=AsyncMock(return_value=link))
+    with pytest.raises(ClientError, match="without a response"):
+        await PortForwarder(connection, pb.Sandbox()).connect(80)
+
+
+async def test_a_local_port_must_be_in_range() -> None:
+    with pytest.raises(InvalidArgumentError, match="local_port"):
+        async with forward_port(Mock(), pb.Sandbox(), 80, 70_000, 0):
+            pass

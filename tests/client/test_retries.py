@@ -9,12 +9,13 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from google.rpc import code_pb2, status_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client import AsyncPrism, AsyncSandbox, Submission
+from prism_client import AsyncFiles, AsyncPrism, AsyncSandbox, Submission
 from prism_client.aio.connection import Connection
 from prism_client.config import ClientConfig
 from prism_contract import errors, limits
@@ -118,3 +119,15 @@ async def test_a_lost_response_to_a_removal_is_not_blamed_on_a_submission(fake: 
     )
     async with AsyncPrism(fake.address) as prism, prism.create_grader(submission):
         assert not fake.failures["RemoveFile"]
+
+
+async def test_a_grader_keeps_the_directories_above_its_mounts(
+    fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node refuses to remove them."""
+    monkeypatch.setattr(AsyncFiles, "remove", remove := AsyncMock())
+    removed = ["/a", "/a/b", "/a/b/c", "/a/tests", "/a/tests/t"]
+    submission = Submission("ready", "", files={}, directories=[], removed=removed, ignored=[])
+    mounts = ["snapshot://task:/a/tests"]
+    async with AsyncPrism(fake.address) as prism, prism.create_grader(submission, mounts=mounts):
+        remove.assert_called_once_with("/a/b", recursive=True)
