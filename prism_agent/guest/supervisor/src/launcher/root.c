@@ -25,7 +25,7 @@
 #define OPTIONS_MAX 4096
 /* Like SPARE_FILES in disks/disk.py. */
 #define SPARE_FILES 4
-/* Like _DATABASES_MAX in snapshots/layer.py. */
+/* Like _DATABASES_MAX in snapshots/layer_format.py. */
 #define DATABASES_MAX 64
 
 static struct tree {
