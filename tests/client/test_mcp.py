@@ -1,5 +1,6 @@
 """The messages, pages and file edits of the MCP tools."""
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -86,3 +87,63 @@ async def test_the_next_page_starts_after_dropped_output(fake: FakePrism, tools:
     page = await tools.read_output("box", "ex-1", wait_seconds=60)
     assert page.startswith("[500 bytes of older output")
     assert page.endswith(f"start={500 + PAGE_BYTES}]")
+
+
+async def test_parallel_edits_of_a_file_are_all_kept(fake: FakePrism, tools: Tools) -> None:
+    versions = [b"a b"]
+
+    def write(first: pb.WriteFileRequest, _others: object) -> pb.FileInfo:
+        versions.append(first.data)
+        return pb.FileInfo()
+
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=versions[-1])]
+    fake.WriteFile = write
+    await asyncio.gather(*(tools.edit_file("box", "/a", old, old.upper()) for old in "ab"))
+    assert versions[-1] == b"A B"
+
+
+async def test_an_edit_with_overlapping_matches_is_refused(fake: FakePrism, tools: Tools) -> None:
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=b"x\nx\nx\n")]
+    with pytest.raises(ToolError, match="overlapping"):
+        await tools.edit_file("box", "/a", "x\nx\n", "y\n")
+
+
+async def test_a_plain_search_has_no_option_that_busybox_lacks(
+    fake: FakePrism, tools: Tools
+) -> None:
+    fake.Exec = lambda *_: [pb.ExecResponse(started={"exec_id": "ex-1"}), pb.ExecResponse(exit={})]
+    await tools.search_files("box", "a")
+    await tools.search_files("box", "a", files="*.py")
+    plain, filtered = fake.requests("Exec")
+    assert plain.argv == ["grep", "-rnIE", "-m20", "-e", "a", "--", "."]
+    assert "--include=*.py" in filtered.argv
+
+
+async def test_a_killed_search_is_incomplete(fake: FakePrism, tools: Tools) -> None:
+    fake.Exec = lambda *_: [
+        pb.ExecResponse(started={"exec_id": "ex-1"}),
+        pb.ExecResponse(exit={"signal": 9}),
+    ]
+    assert "incomplete" in await tools.search_files("box", "a")
+
+
+@pytest.mark.parametrize("text", ["€€€€\n" * PAGE_BYTES, "€" * PAGE_BYTES], ids=["lines", "line"])
+async def test_a_page_is_measured_in_bytes(fake: FakePrism, tools: Tools, text: str) -> None:
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=text.encode())]
+    page = str(await tools.read_file("box", "/a"))
+    assert len(page.rpartition("\n[")[0].encode()) in range(PAGE_BYTES - 20, PAGE_BYTES + 1)
+
+
+async def test_a_listing_of_long_names_fits_into_a_page(fake: FakePrism, tools: Tools) -> None:
+    files = [pb.FileInfo(path=f"/{number:0245}") for number in range(100)]
+    fake.ListFiles = lambda _: pb.ListFilesResponse(files=files)
+    assert "[at least 36 more;" in await tools.list_files("box")
+
+
+async def test_the_content_decides_the_type_of_an_image(fake: FakePrism, tools: Tools) -> None:
+    fake.ReadFile = lambda _: [pb.ReadFileResponse(data=b"\xff\xd8\xff")]
+    image = await tools.read_file("box", "/a.png")
+    assert not isinstance(image, str)
+    assert image.to_image_content().mime_type == "image/jpeg"
+    fake.ReadFile = lambda _: []
+    assert await tools.read_file("box", "/a.png") == "[/a.png has 0 lines]"

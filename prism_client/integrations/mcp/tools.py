@@ -1,11 +1,13 @@
 """The tools that a model gets: sandboxes, commands, files and ports."""
 
+import asyncio
 import io
+import re
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from pathlib import PurePosixPath
 from typing import Annotated, Final, Literal
+from weakref import WeakValueDictionary
 
 from mcp.server.mcpserver import Image
 from mcp.server.mcpserver.exceptions import ToolError
@@ -39,6 +41,8 @@ _ENTRIES_MAX: Final = 200
 _MATCHES_PER_FILE_MAX: Final = 20
 #: A search that takes longer is killed.
 _SEARCH_SECONDS: Final = 30.0
+#: The exit statuses of a grep that ran to its end: a match, no match, and an error that it printed.
+_GREP_STATUSES: Final = (0, 1, 2)
 #: Many clients give up after 60 s. Time out earlier, so that the model learns why its sandbox was
 #: not scheduled.
 _START_SECONDS: Final = 45.0
@@ -46,13 +50,12 @@ _START_SECONDS: Final = 45.0
 _LISTEN_SECONDS: Final = 10.0
 #: Labels that show where a sandbox comes from.
 _LABELS: Final = {"created-by": "mcp"}
-_IMAGE_TYPES: Final = {
-    ".png": "png",
-    ".jpg": "jpeg",
-    ".jpeg": "jpeg",
-    ".gif": "gif",
-    ".webp": "webp",
-}
+#: A file with such a name is shown as an image, if it has one of the `_IMAGE_SIGNATURES`.
+_IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".gif", ".webp")
+#: The first bytes of an image. The name of each group is the format.
+_IMAGE_SIGNATURES: Final = re.compile(
+    rb"(?P<png>\x89PNG)|(?P<jpeg>\xff\xd8\xff)|(?P<gif>GIF8)|(?P<webp>RIFF....WEBP)", re.DOTALL
+)
 #: Programs, with their options for code from standard input and from an argument.
 _INTERPRETERS: Final = {
     "python": ("python3", ["-"], "-c"),
@@ -89,6 +92,8 @@ class Tools:
     def __init__(self, connect: Callable[[], Connection], expose: Expose) -> None:
         self._connect = connect
         self._expose = expose
+        #: By sandbox id. Models call tools in parallel, and an edit must not undo another change.
+        self._write_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     # ── Sandboxes ────────────────────────────────────────────────────────────────────────────────
 
@@ -278,9 +283,9 @@ class Tools:
         """Return a text file starting at first_line, or an image such as a chart."""
         target = await self._find(sandbox)
         data = await target.files.read_bytes(path, limit=_FILE_BYTES_MAX)
-        image_type = _IMAGE_TYPES.get(PurePosixPath(path).suffix.lower())
-        if image_type:
-            return Image(data=data, format=image_type)
+        signature = _IMAGE_SIGNATURES.match(data)
+        if signature and path.lower().endswith(_IMAGE_SUFFIXES):
+            return Image(data=data, format=signature.lastgroup)
         lines = _split_lines(_decode(data, path))
         text, next_line = _take_lines(lines, first_line)
         if next_line <= len(lines):
@@ -290,7 +295,8 @@ class Tools:
     async def write_file(self, sandbox: SandboxName, path: FilePath, content: str) -> str:
         """Write a text file. An existing file is replaced, and missing directories are created."""
         target = await self._find(sandbox)
-        await target.files.write(path, content)
+        async with self._write_locks.setdefault(target.id, asyncio.Lock()):
+            await target.files.write(path, content)
         return f"Wrote {path}."
 
     async def edit_file(
@@ -302,13 +308,16 @@ class Tools:
     ) -> str:
         """Replace a part of a text file."""
         target = await self._find(sandbox)
-        text = _decode(await target.files.read_bytes(path, limit=_FILE_BYTES_MAX), path)
-        count = text.count(old)
-        if count != 1:
-            raise ToolError(
-                f"the old text occurs {count} times in {path}; it must occur exactly once"
-            )
-        await target.files.write(path, text.replace(old, new))
+        async with self._write_locks.setdefault(target.id, asyncio.Lock()):
+            text = _decode(await target.files.read_bytes(path, limit=_FILE_BYTES_MAX), path)
+            count = text.count(old)
+            if count != 1:
+                raise ToolError(
+                    f"the old text occurs {count} times in {path}; it must occur exactly once"
+                )
+            if text.find(old, text.find(old) + 1) >= 0:
+                raise ToolError(f"the old text matches overlapping places in {path}; add context")
+            await target.files.write(path, text.replace(old, new))
         return f"Changed {path}."
 
     async def list_files(self, sandbox: SandboxName, path: FilePath = ".") -> str:
@@ -321,8 +330,10 @@ class Tools:
             else f"{each.name}  {each.size_bytes:,} bytes"
             for each in entries[:_ENTRIES_MAX]
         ]
-        if len(entries) > _ENTRIES_MAX:
-            lines.append(f"[{len(entries) - _ENTRIES_MAX} more; use run_command with ls]")
+        _, next_line = _take_lines([f"{each}\n" for each in lines], 1)
+        del lines[next_line - 1 :]
+        if len(entries) > len(lines):
+            lines.append(f"[at least {len(entries) - len(lines)} more; use run_command with ls]")
         return "\n".join(lines) or "[empty directory]"
 
     async def search_files(
@@ -330,10 +341,14 @@ class Tools:
         sandbox: SandboxName,
         pattern: Annotated[str, Field(description="Extended regular expression")],
         path: FilePath = ".",
-        files: Annotated[str, Field(description='Names of the files, such as "*.py"')] = "*",
+        files: Annotated[
+            str, Field(description='File names, such as "*.py"; needs GNU grep')
+        ] = "*",
     ) -> str:
         """Search the text files below a directory, and return up to 20 matching lines of each."""
-        argv = ["grep", "-rnIE", f"-m{_MATCHES_PER_FILE_MAX}", f"--include={files}"]
+        argv = ["grep", "-rnIE", f"-m{_MATCHES_PER_FILE_MAX}"]
+        if files != "*":  # BusyBox, as in Alpine, lacks this option
+            argv.append(f"--include={files}")
         target = await self._find(sandbox)
         process = await target.start_exec([*argv, "-e", pattern, "--", path])
         async with _killed_when_cancelled(process):
@@ -344,6 +359,8 @@ class Tools:
             return f"{text}\n[The search is incomplete. Use fewer files, or a longer pattern.]"
         if page.reason == "NOT_FOUND":
             raise ToolError("the image has no grep; install it, or use another image")
+        if page.exit_code not in _GREP_STATUSES:
+            return f"{describe(page, process.id)}\n[The search is incomplete.]"
         return page.beginning.decode(errors="replace") or "No line matches."
 
     async def show_changes(
@@ -422,11 +439,12 @@ def _take_lines(lines: list[str], first: int) -> tuple[str, int]:
     size = 0
     number = first
     while number <= len(lines):
-        size += len(lines[number - 1])
+        size += len(lines[number - 1].encode())
         if size > PAGE_BYTES and number > first:
             break
         number += 1
     text = "".join(lines[first - 1 : number - 1])
-    if len(text) > PAGE_BYTES:
-        text = f"{text[:PAGE_BYTES]}\n[the rest of this long line is left out]"
+    if len(data := text.encode()) > PAGE_BYTES:
+        text = data[:PAGE_BYTES].decode(errors="ignore")
+        text += "\n[the rest of this long line is left out]"
     return text, number
