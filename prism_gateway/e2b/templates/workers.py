@@ -31,6 +31,9 @@ CPU_S: Final = 600
 TIME_S: Final = 4 * 3600.0
 #: Size limit for one message: a line of output, in which each character can take 12 bytes.
 _MESSAGE_BYTES_MAX: Final = 256 * 1024
+#: Size limit for all messages of a build, which the gateway keeps. Only an exploited worker reaches
+#: it: others send up to 1 Mi characters, each of which takes up to 6 bytes.
+_OUTPUT_BYTES_MAX: Final = 8 * MIB
 PROGRAM: Final = "prism_gateway.e2b.templates.worker"
 #: Stacks of threads count as memory, and gRPC starts more threads on a machine with more CPUs.
 _START: Final = 'ulimit -Ss 2048 && exec "$0" "$@"'
@@ -163,7 +166,12 @@ async def _run(
             process.stdin.write(msgspec.json.encode(part) + b"\n")
         process.stdin.close()
         message = Message()
-        while line := await process.stdout.readline():
+        output_bytes = 0
+        # A process that was killed can leave an incomplete line.
+        while (line := await process.stdout.readline()).endswith(b"\n"):
+            output_bytes += len(line)
+            if output_bytes > _OUTPUT_BYTES_MAX:
+                raise _failed("its process sent too much output")
             message = msgspec.json.decode(line, type=Message)
             report(message)
         status = await process.wait()

@@ -41,6 +41,12 @@ async def _build(connection: Any, _root: Path, image: str, options: Any, _more: 
             resource.setrlimit(resource.RLIMIT_CPU, (1, 2))
             while True:
                 pass
+        case "flood":
+            for _ in range(40):
+                print(json.dumps({"line": "x" * 250_000}), flush=True)
+        case "cut":
+            os.write(1, b'{"line":"')
+            os.abort()
         case "wait":
             options["on_output"](f"{os.getpid()}\n")
             await asyncio.Event().wait()

@@ -45,7 +45,15 @@ async def run(what: str, cluster: ClientConfig | None = None) -> list[Message]:
     return found
 
 
-@pytest.mark.parametrize(("what", "reason"), [("memory", "256 MiB of memory"), ("cpu", "CPU time")])
+@pytest.mark.parametrize(
+    ("what", "reason"),
+    [
+        ("memory", "256 MiB of memory"),
+        ("cut", "256 MiB of memory"),
+        ("cpu", "CPU time"),
+        ("flood", "too much output"),
+    ],
+)
 async def test_build_says_which_limit_has_ended_it(what: str, reason: str) -> None:
     with pytest.raises(PrismError, match=reason):
         await run(what)
