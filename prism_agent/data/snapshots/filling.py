@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import stat
+import struct
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -265,7 +266,7 @@ def _set_properties(directory: int, name: bytes, file: File, shift: int) -> None
         path = os.fsdecode(b"/proc/self/fd/%d/%s" % (directory, name))
         try:
             write_attributes(path, dict(file.attributes), shift.__add__, keep_privileges=True)
-        except ValueError as error:
+        except (ValueError, struct.error) as error:  # a shifted id may not fit into 32 bits
             raise OSError(errno.EINVAL, f"a file has an invalid attribute: {error}") from None
     os.utime(name, ns=(file.modified_ns,) * 2, dir_fd=directory, follow_symlinks=False)
 
