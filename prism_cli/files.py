@@ -13,7 +13,16 @@ from prism_contract.errors import InvalidArgumentError
 from prism_formats.archive import links
 
 #: These errors say that the path is wrong. Others, such as a full disk, are failures.
-_WRONG_PATH: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, errno.EINVAL)
+_WRONG_PATH: Final = (
+    errno.ENOENT,
+    errno.ENOTDIR,
+    errno.EISDIR,
+    errno.EACCES,
+    errno.EINVAL,
+    errno.EEXIST,
+    errno.ELOOP,
+    errno.ENAMETOOLONG,
+)
 
 
 @contextmanager

@@ -110,7 +110,10 @@ def _as_flag(setting: object, where: str) -> str:
 def common_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add --config, the logging flags and --version."""
     for option in (
-        click.version_option(__version__, "--version", message="%(prog)s %(version)s"),
+        # Installation scripts may set PRISM_VERSION for their own use.
+        click.version_option(
+            __version__, "--version", message="%(prog)s %(version)s", allow_from_autoenv=False
+        ),
         click.option(
             "--log-file",
             type=click.Path(dir_okay=False),
@@ -233,8 +236,8 @@ def hide_join_secrets() -> None:
         os.environ.pop(f"{ENV_PREFIX}_{name.upper()}", None)
 
 
-def check_join_token(text: str) -> str:
-    """Return the value of --join-token, which may be empty.
+def check_join_token(text: str, flag: str = "--join-token") -> str:
+    """Return the join token from a flag, which may be empty.
 
     Raises:
         InvalidArgumentError: The value is not a complete token.
@@ -242,8 +245,8 @@ def check_join_token(text: str) -> str:
     text = text.strip()
     if text and not (tokens.is_token(text) and split_token(text)[1]):
         raise InvalidArgumentError(
-            "--join-token: is incomplete or misspelled: copy all that `prismctl invite` prints",
-            field="--join-token",
+            f"{flag}: is incomplete or misspelled: copy all that `prismctl invite` prints",
+            field=flag,
         )
     return text
 

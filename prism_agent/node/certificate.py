@@ -92,7 +92,8 @@ class AgentCertificate:
         if self._settings.join_token or self._settings.join_token_file is None:
             return self._settings.join_token or None
         try:
-            return check_join_token(self._settings.join_token_file.read_text(errors="replace"))
+            text = self._settings.join_token_file.read_text(errors="replace")
+            return check_join_token(text, "--join-token-file")
         except FileNotFoundError:
             return None
         except OSError as error:

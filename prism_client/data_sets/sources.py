@@ -57,6 +57,8 @@ def open_source(source: str, link_mode: Links = "inside") -> Source:
     """Return a directory, or the objects below s3://BUCKET[/PREFIX]."""
     if link_mode not in (modes := get_args(Links)):
         raise InvalidArgumentError(f"links: use one of {', '.join(modes)}", field="links")
+    if not source:
+        raise InvalidArgumentError("source: is empty: name a directory, such as .", field="source")
     return _Bucket(source) if source.startswith(S3) else _Directory(source, link_mode)
 
 

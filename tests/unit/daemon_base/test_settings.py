@@ -46,6 +46,14 @@ def test_order_is_flag_then_environment_then_file_then_default(
     assert _run("--batching-enabled", "--name=flag")["batching_enabled"] is True
 
 
+@pytest.mark.parametrize("value", ["0.3.1", "1"])
+def test_a_version_in_the_environment_does_not_stop_a_daemon(
+    value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PRISM_VERSION", value)
+    assert _run(f"--name={value}")["name"] == value
+
+
 def _other_value(option: click.Parameter) -> str | int | bool:
     """Return a valid value that is not the default."""
     if isinstance(option.type, click.Choice):
