@@ -155,4 +155,7 @@ def _acl_entries(value: bytes, id_of: _IdMap) -> Iterator[bytes]:
         raise ValueError("its ACL is invalid")
     for tag, permissions, number in _ACL_ENTRY.iter_unpack(body):
         checkpoint()
-        yield _ACL_ENTRY.pack(tag, permissions, id_of(number) if tag in _WITH_ID else number)
+        translated = id_of(number) if tag in _WITH_ID else number
+        if not 0 <= translated < 2**32:
+            raise ValueError("its ACL has an id that is not valid here")
+        yield _ACL_ENTRY.pack(tag, permissions, translated)

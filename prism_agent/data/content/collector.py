@@ -68,7 +68,7 @@ class Collector:
         self._ordered_s = -math.inf
 
     async def run(self) -> None:
-        """Collect until cancelled. This reads no record unless something was released."""
+        """Collect until cancelled. Only a release or a full store makes it read records."""
         while True:
             await asyncio.sleep(_INTERVAL_S)
             try:
@@ -145,10 +145,12 @@ class Collector:
         directories = list[str]()
 
         def remove() -> None:
-            for blob_id in blobs:
-                self.on_removed(blob_id)
-            for each in directories:
-                self._chunks.remove(each)
+            try:
+                for blob_id in blobs:
+                    self.on_removed(blob_id)
+            finally:  # a later round would not find these directories
+                for each in directories:
+                    self._chunks.remove(each)
 
         try:
             with leases.lock:
@@ -191,10 +193,11 @@ class Collector:
             order = await self._records.eviction_order(self._accounts.limit_bytes // _CACHES_MAX)
             self._order = deque(order)
             self._ordered_s = time.time()
-            if not self._delete_next(size_bytes, used_before_s):
-                return False
+            has_deleted = self._delete_next(size_bytes, used_before_s)
             # The rest would reach small projects before the new caches of a large one.
             self._order = deque(itertools.islice(self._order, len(order) // 16))
+            if not has_deleted:
+                return False
         await self._collect()
         return True
 
@@ -211,6 +214,7 @@ class Collector:
             is_leased = record.blobs and all(each in self._leases.counts for each in record.blobs)
             if not is_leased:
                 if record.used_s > used_before_s:
+                    self._order.appendleft((kind, name))
                     break  # the next one may belong to a smaller project
                 self._records.delete(kind, name)
                 if kind in self._kinds:

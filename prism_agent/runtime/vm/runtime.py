@@ -63,6 +63,7 @@ from prism_agent.runtime.vm.launch import Launch, SavedMemory
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
+from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.threads import run_in_thread
@@ -188,7 +189,7 @@ class VmRuntime(CgroupRuntime):
                     return
         try:
             await super()._test(image)
-        except StartError as error:
+        except (StartError, OSError, PrismError) as error:
             result_file.write_text(f"{boot_id()}\n{error}", "utf-8")
             raise
         result_file.write_text(f"{boot_id()}\n", "utf-8")
@@ -333,7 +334,10 @@ class VmRuntime(CgroupRuntime):
             # The launcher sends its answer in one write, and does not wait for the guest.
             poll = select.poll()
             poll.register(pipe, select.POLLIN)
-            answer = os.read(pipe, 32) if poll.poll(START_TIMEOUT_S * 1000) else b""
+            if not poll.poll(START_TIMEOUT_S * 1000):
+                log = self.read_start_log(record)
+                raise StartError(f"the machine did not start within {START_TIMEOUT_S:g} s: {log}")
+            answer = os.read(pipe, 32)
             if not is_integer(answer):
                 raise self._ended_early(record)
         return parse_integer(answer), launch.resume_settings()
@@ -450,8 +454,8 @@ class VmRuntime(CgroupRuntime):
         self.limit_cpu(record, spec)
         limits = limits_with_defaults(spec)
         runtime_state = RuntimeState(record)
-        if (limits.memory_bytes, sizes.shape(limits)) != (
-            runtime_state.memory_bytes,
+        if (limits.memory_bytes // MIB, sizes.shape(limits)) != (
+            runtime_state.memory_bytes // MIB,  # the memory of a VM is a multiple of this
             runtime_state.shape,
         ):
             raise OSError(
@@ -491,12 +495,12 @@ class VmRuntime(CgroupRuntime):
         """Let the guest kill its programs and write its disk, then kill the VM."""
         runtime_state = RuntimeState(record)
         directory = self._journal.directory(record.sandbox_id)
-        # A saved VM is stopped, and cannot respond. It still exists if the agent died during
-        # the save.
-        can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
+        may_run = runtime_state.pid and not runtime_state.is_frozen
         bridge = None
         try:
-            if can_answer and not runtime_state.is_frozen:
+            # A saved VM is stopped, and cannot respond. It still exists if the agent died during
+            # the save. Check that first, because `read_status` hides errors.
+            if may_run and not find_saved(directory / DISK) and read_status(directory) is not None:
                 bridge = runtime_state.find_process()
         except OSError:  # the VM must end even so
             record.has_lost_writes = True

@@ -373,3 +373,18 @@ def test_a_lack_of_descriptors_is_not_taken_for_the_end_of_a_sandbox(
         runtime_state.find_process()
     assert runtime_state.find_process() is None
     assert runtime_state.find_process() is None
+
+
+async def test_a_machine_whose_disk_cannot_be_read_is_killed_and_has_lost_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(vm_runtime, "find_saved", Mock(side_effect=OSError(errno.EMFILE, "")))
+    journal = Mock(load=lambda: ({}, []), directory=lambda _: tmp_path)
+    data = Mock(path=tmp_path, network_volumes=None)
+    cgroups = Mock()
+    record = Record.unassigned("sb-1", "", "vm")
+    RuntimeState(record).cgroup = "sb-1"
+    RuntimeState(record).pid = os.getpid()
+    await VmRuntime(data, journal, cgroups, vm_settings("vm", "", AUTO)).kill(record)
+    cgroups.kill.assert_called_once()
+    assert record.has_lost_writes

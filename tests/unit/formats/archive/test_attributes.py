@@ -125,3 +125,10 @@ def test_attributes_are_set_while_the_owner_can_still_write(tmp_path: Path, kind
         unpacker.feed(encode(Entry(b"a", kind, 0o555, attributes={b"user.a": b"1"})) + END)
     assert [mode & 0o200 for mode in modes] == [0o200]  # only root could do without this bit
     assert (tmp_path / "a").stat().st_mode & 0o777 == 0o555
+
+
+def test_an_acl_with_an_id_that_does_not_fit_here_is_refused(tmp_path: Path) -> None:
+    owners = Owners(are_kept=True, id_of=lambda number: number + 1)
+    value = struct.pack("<IHHI", 2, 0x02, 7, 2**32 - 1)
+    problem = owners.write_attributes(str(tmp_path), {b"system.posix_acl_access": value})
+    assert problem == "its ACL has an id that is not valid here"

@@ -1,6 +1,7 @@
 """The content store on a full or damaged disk, and between projects."""
 
 import contextlib
+import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -186,3 +187,26 @@ async def test_no_pull_finds_a_spare_layer_that_was_evicted(tmp_path: Path) -> N
         assert spare.find("b", layer.digest) is None
         await store.collector.make_room(850 * KIB)
         assert spare.find("a", layer.digest) is None
+
+
+async def test_a_recent_cache_of_a_large_project_does_not_cost_a_small_one_its_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collector, "_CACHES_MAX", 1)
+    async with ContentStore(tmp_path, 1000 * KIB) as store:
+        store.collector.is_enabled = True
+        store.records.put(Record("test", "small", b"", (), "b", KIB, 1.0), sync_in_s=None)
+        store.records.put(Record("test", "large", b"", (), "a", 900 * KIB), sync_in_s=None)
+        store.records.touch("test", "large")
+        for _ in range(2):
+            assert not await store.collector.trim()
+
+
+async def test_a_removed_blob_frees_its_space_even_if_its_kind_fails(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        await add(store, "a1")
+        store.records.delete("test", "a1")
+        store.collector.on_removed = Mock(side_effect=OSError(errno.EIO, "broken"))
+        with pytest.raises(OSError, match="broken"):
+            await store.collector.collect()
+        assert store.chunks.used_bytes == 0
