@@ -172,3 +172,10 @@ def test_a_file_with_an_empty_snapshot_name_is_refused(inline: Run) -> None:
 def test_the_hint_after_a_failed_wait_includes_the_region(inline: Run, fake: FakePrism) -> None:
     fake.fail("WatchSandboxes", errors.PrismError("it broke"))
     assert b"prismctl sandbox info west/web" in inline("create", "west/web", status=1).stderr
+
+
+def test_a_name_that_was_taken_is_not_offered_for_removal(inline: Run, fake: FakePrism) -> None:
+    fake.put("w-2")
+    fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
+    text = inline("create", "w", "--count", "2", status=1).stderr
+    assert b"2 of 2 failed; the names of FAILED sandboxes can be reused" in text

@@ -268,7 +268,7 @@ def _hint(not_ready: Sequence[tuple[str, PrismError]]) -> str:
         return f"; {_WAIT_FOR_NODE}"
     states = {error.metadata.get("state") for _, error in not_ready}
     if "FAILED" in states:
-        return "; their names can be reused. To remove them: prismctl rm NAME"
+        return "; the names of FAILED sandboxes can be reused. To remove them: prismctl rm NAME"
     return ""
 
 
