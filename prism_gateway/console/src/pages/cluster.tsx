@@ -75,7 +75,9 @@ function Health({ cluster, nodes }: Overview) {
     else if (node.shortage) problems.push(`The node ${node.name} takes no new sandboxes: it ${node.shortage}.`);
   }
   for (const region of useRegions()) {
-    if (region.problem) problems.push(`The region ${region.name} does not answer.`);
+    // With a leader, the cluster has its own warning.
+    const isListed = problems.some((text) => text.startsWith(`region ${region.name} `));
+    if (region.problem && !isListed) problems.push(`The region ${region.name} does not answer.`);
   }
   const topics = new Set(cluster.findings?.filter((each) => each.runbook).map((each) => each.topic));
   if (topics.size) problems.push(`See below: ${[...topics].join(", ")}.`);
@@ -142,7 +144,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
         return (
           <article class="card" key={node.id}>
             <header>
-              <h3><a href={link("sandboxes", { node: node.name })}>{node.name}</a></h3>
+              <h3><a href={link("sandboxes", { node: node.name, ...(isOperator && { projects: "all" }) })}>{node.name}</a></h3>
               <State of={node.state} />
               {isOperator && (
                 <Menu label={`Actions for ${node.name}`}>
@@ -223,14 +225,15 @@ function Resources({ node }: { node: Node }) {
 /** Shows how long a node has been unreachable. */
 function UnreachableNode({ node }: { node: Node }) {
   useClock();
-  return <p class="note">Last heard {ago(node.lastSeenTime)}. If it comes back, so do its sandboxes.</p>;
+  return <p class="note">Last heard {ago(node.lastSeenTime)}. If it comes back, so do its sandboxes that have not moved.</p>;
 }
 
 /** Lists the data that would be lost with a node. GetNode returns this, but the list of nodes does not. */
 function OnlyCopies({ node }: { node: Node }) {
   const { data, error, reload } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
   usePolling({ data, error, reload }, 5000);
-  if (!data || error) return <p class="note">Checking whether data is still on this node…</p>;
+  if (error) return <p class="note">Cannot check whether data is still on this node: {error.message}</p>;
+  if (!data) return <p class="note">Checking whether data is still on this node…</p>;
   if (!data.onlyCopies?.length && !data.moving && !data.staying?.length) {
     return data.drainTime && !data.sandboxes ? <p class="note good" role="status">Drained. You can stop this node.</p> : null;
   }
