@@ -22,7 +22,11 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group.")]
 Minimum = Annotated[
     int | None,
     typer.Option(
-        "--min", metavar="N", min=0, max=2**31 - 1, help="Smallest number of nodes.  [default: 0]"
+        "--min",
+        metavar="N",
+        min=0,
+        max=2**31 - 1,
+        help="Smallest number of nodes.  [default: 0 for a new group]",
     ),
 ]
 Option = Annotated[
@@ -37,7 +41,7 @@ Idle = Annotated[
     float | None,
     time_option(
         "--idle",
-        "How long a node must be unneeded before it is removed.  [default: 1m]",
+        "How long a node must be unneeded before it is removed.  [default: 1m for a new group]",
         may_be_zero=True,
     ),
 ]
@@ -45,7 +49,8 @@ StartTimeout = Annotated[
     float | None,
     time_option(
         "--start-timeout",
-        "Replace a machine that does not join the cluster in this time.  [default: 10m]",
+        "Replace a machine that does not join the cluster in this time.  "
+        "[default: 10m for a new group]",
         may_be_zero=True,
     ),
 ]

@@ -165,13 +165,17 @@ async def pass_on(
     Raises:
         RemoteError: The agent reported an error.
         NodeUnreachableError: The agent does not answer.
+        WrongAnswerError: The method has one response, and it is missing.
     """
     end = end or CallEnd(call)
     try:
         if (failure := await early_failure(call)) is not None:
             raise failure
         if isinstance(call, Awaitable):  # the method has one response
-            yield await call
+            response = await call
+            if response is None:  # the call has ended without one
+                await check_answer(None, node_name)
+            yield response
             return
         async for response in call:
             yield response

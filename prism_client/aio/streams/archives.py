@@ -201,7 +201,9 @@ async def send(
             on_sent(part)
         response: pb.WriteArchiveResponse = await in_time(call.finish())
         return response
-    except asyncio.TimeoutError:
+    except asyncio.TimeoutError as error:
+        if isinstance(error, OSError) and error.errno:  # ETIMEDOUT from reading the archive
+            raise
         raise ClientError(
             f"no data was transferred for {timeout_s:g} s", reason="STALLED"
         ) from None

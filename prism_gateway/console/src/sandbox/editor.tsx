@@ -68,8 +68,16 @@ export function Editor({ link, path: rawPath, onClose }: { link: string; path: s
       onSubmit={async () => {
         if (text === undefined) return;
         const [lineEnd = "\n"] = lineEndsOf(text);
-        const changed = element.current!.value.replaceAll("\n", lineEnd);
-        await request("PUT", link, new Blob([changed]));
+        const field = element.current!;
+        // The editor closes after the request, so what is typed until then would be lost.
+        field.readOnly = true;
+        try {
+          await request("PUT", link, new Blob([field.value.replaceAll("\n", lineEnd)]));
+        } finally {
+          field.readOnly = false;
+        }
+        // There is a draft if the user has left the editor during the request.
+        sessionStorage.removeItem(key(link));
         isDone.current = true;
         notify(`${path} is saved.`);
       }}
@@ -93,7 +101,7 @@ export function Editor({ link, path: rawPath, onClose }: { link: string; path: s
             onKeyDown={(event) => {
               if (!(event.ctrlKey || event.metaKey) || event.key !== "s") return;
               event.preventDefault();
-              event.currentTarget.form?.requestSubmit();
+              if (!event.currentTarget.readOnly) event.currentTarget.form?.requestSubmit();
             }}
           />
         </>

@@ -221,6 +221,23 @@ def test_editor_keeps_the_line_ends_of_a_file(
     assert served.call("GET", path).body == b"a\r\nc\r\n"
 
 
+def test_editor_takes_no_changes_while_it_saves(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    served.call("PUT", f"sandboxes/{sandbox.id}/files?path=/workspace/slow.txt", b"old")
+    page.goto(f"/#/sandboxes/{sandbox.id}/files")
+    click(page, "slow.txt")
+    editor = page.get_by_label("Text of /workspace/slow.txt")
+    editor.fill("new")
+    served.process.send_signal(signal.SIGSTOP)
+    try:
+        editor.press("Control+s")
+        expect(editor).not_to_be_editable()
+    finally:
+        served.process.send_signal(signal.SIGCONT)
+    page.get_by_role("dialog").wait_for(state="detached")
+
+
 def test_logs_of_a_stopped_sandbox_are_read_once_and_continue_after_a_start(
     page: Page, served: Gateway, sandbox: Sandbox
 ) -> None:
