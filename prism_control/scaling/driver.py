@@ -139,7 +139,7 @@ class NodeGroups:
     async def _stop_remaining(self, removed: NodeGroupRow) -> None:
         """Stop the remaining machines of a removed group, which never registered."""
         try:
-            await self._reconcile(removed)
+            await self._reconcile(removed, is_removed=True)
         except (PrismError, OSError) as error:
             logger.warning("a removed node group may have machines: %s: %s", removed.name, error)
 
@@ -167,7 +167,9 @@ class NodeGroups:
                     await self._change(ChangeInstances(problems=((name, problem or ""),)))
                 if problem:
                     logger.warning("a node group has a problem: %s: %s", name, problem)
-                    await asyncio.sleep(backoff_s)
+                    # A provider that works must still be asked which machines it will reclaim.
+                    is_failing = name in self._failing
+                    await asyncio.sleep(backoff_s if is_failing else min(backoff_s, _LIST_S_MAX))
                 backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX) if problem else _BACKOFF_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_PLAN_S):
@@ -211,11 +213,15 @@ class NodeGroups:
                         "node %s is taken away with %s", node.name, only_copy_of(only_copies)
                     )
 
-    async def _reconcile(self, group: NodeGroupRow) -> str | None:
+    async def _reconcile(self, group: NodeGroupRow, *, is_removed: bool = False) -> str | None:
         """Start and stop machines once, and return why one cannot start."""
         existing = await self._providers.existing(group)
         machine = self._machine()
         rows = {row.name: row for row in machine.instances() if row.group == group.name}
+        # If the group was removed, these machines belong to a new group with the same name.
+        foreign = set(rows) if is_removed else set()
+        if is_removed:
+            rows = {}
         wanted = {name for name, row in rows.items() if row.state is not InstanceState.STOPPING}
         ending = [
             InstanceChange(name, group.name, InstanceState.ENDING, "its provider will take it away")
@@ -242,14 +248,19 @@ class NodeGroups:
         missing = {
             name for name in wanted - existing.names - lost - alive.keys() if self._may_start(name)
         }
+        failure: PrismError | OSError | None = None
         if missing:
             logger.info("starting nodes", extra={"group": group.name, "nodes": len(missing)})
-            await self._providers.start(group, missing)
+            try:
+                await self._providers.start(group, missing)
+            except (PrismError, OSError) as error:
+                # Stop the other machines first: they may use the quota that the start needs.
+                failure = error
         self._starts = {name: starts for name, starts in self._starts.items() if name not in gone}
         # Also stop machines that have no row any more. But never stop one that runs sandboxes.
         extra = {
             name
-            for name in (existing.names | existing.ended) - wanted
+            for name in (existing.names | existing.ended) - wanted - foreign
             if (name in rows or re.fullmatch(f"{re.escape(group.name)}-[0-9a-f]{{8}}", name))
             and not (name in alive and machine.sandboxes_on(alive[name].id))
         }
@@ -270,4 +281,6 @@ class NodeGroups:
         if extra:
             logger.info("stopping nodes", extra={"group": group.name, "nodes": len(extra)})
             await self._providers.stop(group, extra)
+        if failure is not None:
+            raise failure
         return existing.problem or None

@@ -27,7 +27,12 @@ from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView
 from prism_control.state.commands import Preemption
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, gang_of, starts_from_saved_copy
+from prism_control.state.model import (
+    SandboxRow,
+    gang_of,
+    holds_all_resources,
+    starts_from_saved_copy,
+)
 from prism_control.state.specs import ResourceAmounts, needed_resources
 from prism_control.state.transitions import Cause, next_state
 
@@ -99,7 +104,7 @@ class VictimFinder:
         self._victims_by_node: dict[str, list[SandboxRow]] = {}
         #: Cached results of `_spare`, by its first argument and then by the other arguments.
         self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
-        for row in machine.being_preempted():
+        for row in filter(holds_all_resources, machine.being_preempted()):
             self._add_victim(row)
         stuck.intersection_update(self._victims_by_node)
         self._stuck = stuck
@@ -198,11 +203,12 @@ class VictimFinder:
             *(count - view.devices_free[kind] for kind, count in held.devices),
         ]
         kinds = tuple(kind for kind, _ in held.devices)
-        is_full = max(missing) > 0
+        if max(missing) > 0 and node_id in self._stuck:
+            return None
         for row in self._victims_by_node.get(node_id, ()):
             missing = _subtract(missing, _freed_by(row, kinds))
         if max(missing) <= 0:
-            return None if is_full and node_id in self._stuck else Choice(view, ())
+            return Choice(view, ())
         #: The chosen victims, each with the resources that it frees on this node.
         chosen: list[tuple[_Unit, Sequence[int]]] = []
         #: By project: the resources that it can still lose after the chosen victims.
@@ -220,7 +226,7 @@ class VictimFinder:
             if first.project != project:
                 remaining = spare.get(first.project) or self._spare(first.project, project, kinds)
                 lost = _freed_by_all(unit, kinds)
-                if all(lost[each] > remaining[each] for each in useful):
+                if any(lost[each] > remaining[each] for each in useful):
                     continue
                 spare[first.project] = _subtract(remaining, lost)
             chosen.append((unit, freed))

@@ -8,7 +8,7 @@ import pytest
 from prism_contract.errors import NotLeaderError
 from prism_control.scaling import driver
 from prism_control.scaling.driver import NodeGroups
-from prism_control.scaling.provider import ExistingMachines
+from prism_control.scaling.provider import ExistingMachines, ProviderError
 from prism_control.state.commands import SuspectNode
 from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import (
@@ -142,3 +142,28 @@ async def test_a_group_that_is_removed_and_created_between_two_plans_gets_machin
             state.run(PutNodeGroup(GROUP, is_new=True))
 
     (await lead(AsyncMock(side_effect=submit), state=state)).start.assert_awaited_once()
+
+
+async def test_a_start_that_fails_does_not_keep_other_machines_from_stopping() -> None:
+    state = Driver()
+    wanted = ChangeInstances((InstanceChange(NAME, "cpu", InstanceState.WANTED),))
+    state.run(PutNodeGroup(GROUP, is_new=True), wanted)
+    providers = AsyncMock(cost_max=0)
+    providers.existing.return_value = ExistingMachines(
+        frozenset({OTHER}), frozenset(), frozenset(), ""
+    )
+    providers.start.side_effect = ProviderError("over the quota")
+    reported = asyncio.Event()
+
+    async def submit(command: ChangeInstances, _: int) -> None:
+        if command.problems == (("cpu", "over the quota"),):
+            reported.set()
+
+    groups = NodeGroups(
+        lambda: state.machine, tuple, AsyncMock(side_effect=submit), lambda: state.now_ms, providers
+    )
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(groups.run())
+        await reported.wait()
+        running.cancel()
+    assert providers.stop.await_args.args[1] == {OTHER}

@@ -372,3 +372,37 @@ def test_a_preempted_sandbox_does_not_keep_an_equal_one_from_preempting():
     leader.step()
     leader.run(create("new", priority=5, cpu_millicores=1000))
     assert victims(leader, 60_000) == {"new": ("low",)}
+
+
+def test_a_preempted_sandbox_that_is_deleted_after_its_end_frees_no_room_again():
+    leader = nodes(1)
+    leader.run(create("a"), create("b"))
+    leader.step()
+    leader.run(create("first", priority=1))
+    (victim,) = victims(leader)["first"]
+    leader.report(ObservedState.STOPPED, victim)
+    assert leader.placed() == {"first": "n0"}
+    leader.run(c.DeleteSandbox("", b"", victim), create("second", priority=1))
+    assert victims(leader) == {"second": tuple({"a", "b"} - {victim})}
+
+
+def test_nobody_ends_for_room_that_also_needs_a_victim_that_does_not_end():
+    leader = nodes(1)
+    leader.run(create("a"), create("b"))
+    leader.step()
+    leader.run(create("first", priority=1))
+    assert len(victims(leader)["first"]) == 1
+    assert victims(leader, CLAIM_MS_MAX) == {}
+    leader.run(create("large", priority=1, cpu_millicores=1000))
+    assert victims(leader) == {}
+
+
+def test_too_many_cpus_do_not_cost_a_project_its_share_of_the_devices():
+    gpu = (("gpu", 1),)
+    leader = two_projects(ResourceAmounts(10_000, 10**12, 10**12, 100, (("gpu", 2),)))
+    leader.run(create("a0", project="a", devices=gpu, cpu_millicores=1000))
+    leader.run(create("a1", project="a", priority=1, cpu_millicores=8000))
+    leader.run(create("b0", project="b", priority=9, devices=gpu, cpu_millicores=1000))
+    assert len(leader.placed()) == 3
+    leader.run(create("b1", project="b", priority=9, devices=gpu))
+    assert victims(leader) == {}
