@@ -11,7 +11,10 @@ from prism_contract.numerals import is_integer, parse_integer
 
 _LABEL: Final = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?")
-_LOCAL: Final = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
+_OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
+_LOCAL: Final = re.compile(rf"(127(\.{_OCTET}){{3}}|localhost|\[::1\]):[0-9]+")
+#: The characters of an IPv6 address. `ipaddress` accepts any text as the zone after `%`.
+_IPV6: Final = re.compile(r"[0-9A-Fa-f:.]+(%[A-Za-z0-9_.-]{1,63})?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +40,10 @@ class Address:
     @property
     def is_wildcard(self) -> bool:
         """Whether a server listens on all interfaces: true for 0.0.0.0 and ::."""
-        return self.host in ("0.0.0.0", "::")  # noqa: S104
+        try:
+            return ipaddress.ip_address(self.host).is_unspecified
+        except ValueError:
+            return False
 
 
 def is_local(address: str) -> bool:
@@ -73,7 +79,7 @@ def parse_address(text: str, field: str, default_port: int | None = None) -> Add
         port = parse_integer(port_text)
     else:
         raise _malformed(text, field)
-    if ":" in host:
+    if ":" in host and _IPV6.fullmatch(host):
         try:
             ipaddress.IPv6Address(host)
         except ValueError:

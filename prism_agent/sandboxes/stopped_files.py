@@ -41,7 +41,9 @@ def _origin_of(error: Exception, stop_reason: str) -> str:
     """Return who has caused a failed start. Root in a machine can destroy its file system."""
     if isinstance(error, BootEndedError) and stop_reason not in CLUSTER_FAULTS:
         return "sandbox"
-    return "cluster" if isinstance(error, BootEndedError | BootTimeoutError) else "caller"
+    if isinstance(error, PrismError):
+        return error.origin
+    return "cluster" if isinstance(error, BootEndedError | BootTimeoutError | OSError) else "caller"
 
 
 class StoppedFiles:
@@ -107,7 +109,10 @@ class StoppedFiles:
             if opened.unused.is_set():
                 return
             sandbox = self._state.reconciler.sandboxes.get(record.sandbox_id)
-            if sandbox is None or sandbox.phase is not Phase.STOPPED:
+            if sandbox is None or sandbox.phase in (Phase.DELETING, Phase.DELETED):
+                opened.running.set_exception(SandboxGoneError("the sandbox was deleted"))
+                return
+            if sandbox.phase is not Phase.STOPPED:
                 # It may run now, so nothing below may touch its processes.
                 opened.running.set_exception(
                     SandboxGoneError("the sandbox was started during the call; repeat it")
@@ -129,7 +134,8 @@ class StoppedFiles:
         """
         runtime = self._dependencies.runtimes.get(handle.record.runtime)
         if runtime is None:
-            raise WrongStateError(f"runtime {handle.record.runtime} does not work on this node")
+            message = f"runtime {handle.record.runtime} does not work on this node"
+            raise WrongStateError(message, metadata={"origin": "cluster"})
         try:
             try:
                 running = await self._start(handle, runtime)

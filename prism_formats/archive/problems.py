@@ -36,4 +36,4 @@ def reason(error: OSError) -> str:
     """Return a human-readable description of an error."""
     if error.errno in (errno.ENOTDIR, errno.ELOOP):
         return "it is not a directory"
-    return os.strerror(error.errno) if error.errno else str(error)
+    return (error.strerror or os.strerror(error.errno)) if error.errno else str(error)

@@ -41,3 +41,22 @@ def test_only_loopback_addresses_are_taken_for_local() -> None:
     for host in ("0.0.0.0", "::", "10.0.0.1", "localhost.evil.com", "127.0.0.1.evil.com"):
         assert not Address(host, 1).is_loopback
         assert not is_local(str(Address(host, 1)))
+
+
+def test_a_number_above_255_makes_a_host_name_that_is_not_local() -> None:
+    assert is_local("127.255.0.199:1")
+    assert not is_local("127.0.0.256:1")
+
+
+def test_each_spelling_of_the_wildcard_is_recognized() -> None:
+    for host in ("0.0.0.0", "::", "::0", "0:0:0:0:0:0:0:0"):
+        assert Address(host, 1).is_wildcard
+    for host in ("::1", "node1"):
+        assert not Address(host, 1).is_wildcard
+
+
+def test_the_zone_of_an_ipv6_address_is_the_name_of_an_interface() -> None:
+    assert parse_address("[fe80::1%eth0.5]:1", "--raft").host == "fe80::1%eth0.5"
+    for zone in ("a\nb", "x" * 1000):
+        with pytest.raises(InvalidArgumentError):
+            parse_address(f"[fe80::1%{zone}]:1", "--raft")
