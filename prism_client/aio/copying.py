@@ -222,8 +222,11 @@ class Copier:
         """
 
         def read() -> Generator[Part, None, None]:
-            while data := os.read(descriptor, CHUNK_BYTES_MAX):
-                yield Part(data)
+            try:
+                while data := os.read(descriptor, CHUNK_BYTES_MAX):
+                    yield Part(data)
+            except OSError as error:
+                raise ClientError(f"cannot read the archive: {error.strerror}") from None
 
         info = self._remote(sandbox).find(path)
         if info is None or info.type != pb.FILE_TYPE_DIRECTORY:
