@@ -190,7 +190,11 @@ def _checked_paths(paths: Sequence[str]) -> list[str]:
         text = f"paths: {pattern!r} is a pattern; name its directory, and use `exclude`"
         raise InvalidArgumentError(text, field="paths")
     normal = {posixpath.normpath("/" + each.lstrip("/")) for each in paths}
-    return sorted(each for each in normal if not _is_in(each, normal - {each}))
+    tops: list[str] = []
+    for each in sorted(normal, key=lambda it: it.split("/")):  # contents follow their directory
+        if not _is_in(each, tops[-1:]):
+            tops.append(each)
+    return sorted(tops)
 
 
 def _checked_patterns(exclude: Sequence[str]) -> list[str]:
@@ -246,11 +250,14 @@ def _is_excluded(path: str, patterns: Sequence[str], known: dict[str, bool]) -> 
         path = path.rpartition("/")[0]
     is_excluded = known.get(path, False)
     for each in reversed(unknown):
-        known[each] = is_excluded = is_excluded or any(
-            fnmatchcase(each if pattern.startswith("/") else posixpath.basename(each), pattern)
-            for pattern in patterns
-        )
+        known[each] = is_excluded = is_excluded or any(_matches(each, it) for it in patterns)
     return is_excluded
+
+
+def _matches(path: str, pattern: str) -> bool:
+    text = path if pattern.startswith("/") else posixpath.basename(path)
+    # As a pattern, a name such as `[id].ts` does not match itself.
+    return text == pattern or fnmatchcase(text, pattern)
 
 
 def _is_in(path: str, tops: Collection[str]) -> bool:
@@ -383,6 +390,7 @@ async def start_grader(
         snapshot.spec.history.FromNanoseconds(round(submission.history_s * 1e9))
         snapshot.spec.on_node_loss = sandbox_pb2.ON_NODE_LOSS_RESTORE
     apply_snapshot(snapshot, request)
+    hidden += [posixpath.normpath(it.path) for it in request.spec.mounts if it.image]  # inherited
     if request.spec.HasField("start_command"):
         request.spec.start_command.on_demand = True  # a server must load the submitted files
     if (parent := submission.parent) is not None:

@@ -118,6 +118,25 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
     assert (tmp_path / "a.tar").read_bytes() == data
 
 
+async def test_a_submission_excludes_a_path_with_brackets() -> None:
+    paths = ["/w/[id]/test.ts", "/w/[slug].ts", "/w/main.ts"]
+
+    async def stream(*_: object, **__: object) -> AsyncIterator[object]:
+        changes = [files_pb2.Change(path=it, type="CHANGE_TYPE_REMOVED") for it in paths]
+        yield files_pb2.ListChangesResponse(changes=changes)
+
+    taken = await take_submission(
+        connection=Mock(stream=stream, timeout_s=30, sandbox_timeout_s=600),
+        sandbox="sb",
+        since="task",
+        paths=["/w"],
+        exclude=["/w/[id]", "[slug].ts"],
+        limit=1,
+        origin=snapshot_pb2.Snapshot(name="task"),
+    )
+    assert taken.removed == ["/w/main.ts"]
+
+
 async def test_a_channel_without_calls_closes_its_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

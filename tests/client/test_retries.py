@@ -131,3 +131,21 @@ async def test_a_grader_keeps_the_directories_above_its_mounts(
     mounts = ["snapshot://task:/a/tests"]
     async with AsyncPrism(fake.address) as prism, prism.create_grader(submission, mounts=mounts):
         remove.assert_called_once_with("/a/b", recursive=True)
+
+
+async def test_a_grader_leaves_out_the_changes_below_an_inherited_mount(
+    fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(AsyncFiles, "remove", remove := AsyncMock())
+    spec = sandbox_pb2.SandboxSpec(mounts=[sandbox_pb2.Mount(image="tests", path="/a/tests")])
+    submission = Submission(
+        "ready",
+        "",
+        files={},
+        directories=[],
+        removed=["/a/b", "/a/tests/t"],
+        ignored=[],
+        settings=spec.SerializeToString(),
+    )
+    async with AsyncPrism(fake.address) as prism, prism.create_grader(submission):
+        remove.assert_called_once_with("/a/b", recursive=True)
