@@ -8,6 +8,7 @@ import time
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from prism.agent.v1.steps_pb2 import StreamSummary
 from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
 
 from prism_agent.api.step_files import StepOpener
@@ -16,11 +17,12 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import pull
 from prism_agent.sandboxes.history import disk
 from prism_contract.errors import REPEAT, NodeUnreachableError, PrismError, StepPendingError
+from prism_contract.limits import SKIPPED_STEPS
 from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.collector import Collector
 from prism_control.data.histories import recoveries, steps
-from prism_control.state.histories import DelayHistory, RejectNode
+from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory, Stream
 from tests.rigs.leader import Leader
 from tests.rigs.state_builders import register
 
@@ -77,6 +79,26 @@ async def _recover(monkeypatch: pytest.MonkeyPatch, errors: list[PrismError]) ->
     monkeypatch.setattr(task, "_find_start", lambda _: task._prepare(Mock(), Mock()))
     await task._recover(Mock(transition=None, message=""))
     return [it.args[1] for it in commit.call_args_list]
+
+
+@pytest.mark.parametrize(
+    ("summary", "last_step"),
+    [
+        (StreamSummary(steps=3, last_step=2), 2),
+        (StreamSummary(steps=3, last_step=2, problem="node a is LOST", has_ended=True), 2),
+        (StreamSummary(steps=3, last_step=2, problem="node a is LOST"), 2 + SKIPPED_STEPS),
+        (StreamSummary(problem="node a is LOST"), SKIPPED_STEPS - 1),
+    ],
+)
+async def test_a_rescheduled_sandbox_skips_the_numbers_that_a_replica_may_lack(
+    monkeypatch: pytest.MonkeyPatch, summary: StreamSummary, last_step: int
+) -> None:
+    monkeypatch.setattr(recoveries, "summarize_stored", AsyncMock(return_value=summary))
+    api = Mock()
+    api.machine().histories.rows.get().streams = Stream("old", "a", 1), Stream("new", "b", 2)
+    row = Mock(id="sb-1", epoch=2, recovery=None, saved=None, next_step=0)
+    command = await recoveries.Recoveries(api, Mock())._find_start(row)
+    assert command == ResumeHistory("sb-1", 2, (("old", last_step),))
 
 
 async def test_a_base_whose_replicas_are_away_is_a_temporary_fault() -> None:

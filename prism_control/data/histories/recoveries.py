@@ -195,12 +195,19 @@ class Recoveries:
     async def _read_end(self, row: SandboxRow, stream: Stream) -> steps_pb2.StreamSummary:
         """Find the last step of a sandbox that needs only its next number, and so never waits."""
         try:
-            return await summarize_stored(self._api, stream)
+            summary = await summarize_stored(self._api, stream)
         except PrismError:
-            last_step = stream.last_step
-            if last_step is None:
-                last_step = row.next_step + SKIPPED_STEPS - 1
-            return steps_pb2.StreamSummary(steps=1, last_step=last_step)
+            next_step = row.next_step
+        else:
+            # With a problem, such as a lost writer, steps may follow those that a replica has.
+            has_end = summary.has_ended or stream.last_step is not None or row.saved is not None
+            if has_end or not summary.problem:
+                return summary
+            next_step = max(row.next_step, summary.last_step + 1 if summary.steps else 0)
+        last_step = stream.last_step
+        if last_step is None:
+            last_step = next_step + SKIPPED_STEPS - 1
+        return steps_pb2.StreamSummary(steps=1, last_step=last_step)
 
     async def _has_first_files(self, row: SandboxRow) -> bool:
         """Return False if a sandbox has started from a snapshot of which no replica is left.
