@@ -213,7 +213,9 @@ def legend(steps: Iterable[pb.Step]) -> list[str]:
             lines["*: other commands or marks came at the same time, and may share its changes"] = (
                 None
             )
-        if step.gap:
+        if step.gap and step.snapshot:
+            lines[f"GAP: only a part of the files was saved: {step.gap}"] = None
+        elif step.gap:
             lines[f"GAP: the changes are in the next step that has files: {step.gap}"] = None
     return [*lines]
 

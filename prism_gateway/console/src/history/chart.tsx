@@ -37,19 +37,25 @@ export function valueAxis(title: string, values: number[], stepMin = 0): Axis {
 const DAY_S = 86400;
 const TIME_STEPS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
 
+/** Returns the seconds by which the local time is behind UTC. Daylight saving time changes that. */
+const offsetAt = (time: number): number => new Date(time * 1000).getTimezoneOffset() * 60;
+
 /** Returns an axis of local times. `low` and `high` are seconds since 1970. */
 export function timeAxis(title: string, low: number, high: number): Axis {
   // Times are longer than other labels.
   const least = (high - low) / (INTERVALS_MAX - 1);
   const step = TIME_STEPS_S.find((each) => each >= least) ?? DAY_S * roundStep(least / DAY_S);
-  const offset = new Date(low * 1000).getTimezoneOffset() * 60;
+  const offset = offsetAt(low);
   const day = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", timeZone: "UTC" });
   const label = (local: number) =>
     local % DAY_S ? new Date(local * 1000).toISOString().slice(11, step < 60 ? 19 : 16) : day.format(local * 1000);
-  const ticks = multiples(Math.ceil((low - offset) / step), Math.floor((high - offset) / step), step);
+  const ticks = multiples(Math.ceil((low - offset) / step), Math.floor((high - offset) / step), step)
+    // Ticks that are hours apart stay at round local times. Closer ones keep their distance.
+    .map((local) => local + (step > 3600 ? offsetAt(local + offset) : offset))
+    .filter((time) => time >= low && time <= high);
   return {
-    title: `${title} (${day.formatRange((low - offset) * 1000, (high - offset) * 1000)}, local time)`,
-    low, high, ticks: ticks.map((local) => [local + offset, label(local)]),
+    title: `${title} (${day.formatRange((low - offset) * 1000, (high - offsetAt(high)) * 1000)}, local time)`,
+    low, high, ticks: ticks.map((time) => [time, label(time - offsetAt(time))]),
   };
 }
 

@@ -24,9 +24,17 @@ export function StepTable({ children }: { children: ComponentChildren }) {
   );
 }
 
+const PHONE = matchMedia("(max-width: 760px)");
+
 /** A row over all columns. A phone shows only the first three, and a larger span would show the hidden columns. */
 export function FullRow({ kind, children }: { kind: string; children: ComponentChildren }) {
-  return <tr class={kind}><td colSpan={matchMedia("(max-width: 760px)").matches ? 3 : 6}>{children}</td></tr>;
+  const [isPhone, setPhone] = useState(PHONE.matches);
+  useEffect(() => {
+    const update = () => setPhone(PHONE.matches);
+    PHONE.addEventListener("change", update);
+    return () => PHONE.removeEventListener("change", update);
+  }, []);
+  return <tr class={kind}><td colSpan={isPhone ? 3 : 6}>{children}</td></tr>;
 }
 
 interface StepProps {
@@ -85,8 +93,9 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   const mayUse = useRole("USER");
   const number = numberOf(brief);
   const { data: step, error, reload } = useData(async (signal) => {
-    for await (const { steps: [found] = [] } of readSteps(history.sandboxId, { firstStep: number, pageSize: 1 }, signal)) {
+    for await (const { steps: [found] = [], warning } of readSteps(history.sandboxId, { firstStep: number, pageSize: 1 }, signal)) {
       if (found && numberOf(found) === number) return found;
+      if (warning) throw new Error(`This step cannot be read now: ${escapeControls(warning)}`);
       if (found) break;
     }
     throw new Error("The history does not have this step any more.");
@@ -106,7 +115,9 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
     brief.message,
     exit?.reason && `${enumLabel(exit.reason, "")}.`,
     usage?.oomKills && `Processes that were killed for lack of memory: ${count(usage.oomKills)}.`,
-    brief.gap && `The files of this step were not saved: ${brief.gap}. Its changes are included in the next saved step.`,
+    brief.gap && (snapshot
+      ? `Only a part of the files of this step was saved: ${brief.gap}.`
+      : `The files of this step were not saved: ${brief.gap}. Its changes are included in the next saved step.`),
     brief.overlaps && "Other commands or file calls ran at the same time, or a program marked steps. A change may belong to another step.",
     previousSnapshot && stepOf(previousSnapshot) !== number - 1
       && `The changes are relative to step ${stepOf(previousSnapshot)}, the last earlier step whose files were saved.`,
@@ -150,10 +161,11 @@ function Output({ step }: { step: Step }) {
 
 /** Lists only the changed paths, because the role viewer may not read files. */
 function Paths({ step: { changedPaths = [], changedCount } }: { step: Step }) {
+  const lines = changedPaths.map((each) => escapeControls(each).replaceAll("\n", "\\n"));
   return (
     <>
       <p class="quiet">{plural(changedCount, "file")}</p>
-      {changedPaths.length > 0 && <pre class="text" tabIndex={0}>{escapeControls(changedPaths.join("\n"))}</pre>}
+      {changedPaths.length > 0 && <pre class="text" tabIndex={0}>{lines.join("\n")}</pre>}
     </>
   );
 }
