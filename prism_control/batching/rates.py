@@ -49,7 +49,10 @@ class _TokenBucket:
             self.creates -= count
             return 0.0
         # Refused requests come back one after the other, not all at once.
-        retry_after_s = min(max(self.next_retry_s - now_s, 0) + 1 / per_second, _RETRY_MAX_S)
+        debt_s = -self.creates / per_second
+        retry_after_s = min(
+            max(self.next_retry_s - now_s, debt_s, 0) + 1 / per_second, _RETRY_MAX_S
+        )
         self.next_retry_s = now_s + retry_after_s
         return retry_after_s
 

@@ -60,7 +60,9 @@ _ELECTED_WAIT_S: Final = 1.0
 #: that it is done only once.
 SAFE_TO_RESEND: Final = frozenset({"NOT_LEADER", "NO_LEADER", "OUTCOME_UNKNOWN", "STOPPING"})
 #: Errors that mean: this attempt proposed nothing. They say nothing about earlier attempts.
-NOT_PROPOSED: Final = frozenset({"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS"})
+NOT_PROPOSED: Final = frozenset(
+    {"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS", "CREATE_RATE_EXCEEDED"}
+)
 #: Errors that mean: the object of a delete does not exist.
 _MISSING: Final = frozenset({NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND"})
 #: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.

@@ -231,7 +231,7 @@ class Machine:
             project: Name of the project.
             spec: The sandbox's spec.
             others: Sandboxes that will exist before this one.
-            count_existing: Whether to count the sandboxes that exist.
+            count_existing: Whether to count the sandboxes and volumes that exist.
         """
         index = self._tables.project_indexes.get(project)
         if index is None or index.quota is NO_QUOTA:
@@ -246,9 +246,9 @@ class Machine:
                 used.devices + count_devices(other),
             )
         refused = project_handlers.check_quota(index.quota, used, project, spec, None)
-        if refused is None and count_existing and spec.volumes:
+        if refused is None and spec.volumes:
             refused = volume_handlers.check_quota_for_new_volumes(
-                self._tables, index, project, spec
+                self._tables, index, project, spec, count_existing=count_existing
             )
         return refused
 

@@ -16,7 +16,7 @@ from prism_control.state.model import SandboxRow
 from prism_control.state.nodes import NodeRow
 from prism_control.state.only_copies import is_build_cache
 from prism_control.state.project_handlers import format_amount, no_project, over_quota
-from prism_control.state.projects import NO_QUOTA, ProjectIndex
+from prism_control.state.projects import NO_QUOTA, ProjectAmounts, ProjectIndex
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.specs import (
     Egress,
@@ -113,7 +113,13 @@ def users(tables: Tables, name: str) -> list[SandboxRow]:
 
 
 def check_quota(
-    tables: Tables, index: ProjectIndex, project: str, sizes: Sequence[int], disk_bytes: int = 0
+    tables: Tables,
+    index: ProjectIndex,
+    project: str,
+    sizes: Sequence[int],
+    disk_bytes: int = 0,
+    *,
+    count_existing: bool = True,
 ) -> Refused | None:
     """Return why the quota of a project does not allow new volumes; None if it does.
 
@@ -123,11 +129,12 @@ def check_quota(
         project: The name of the project.
         sizes: The sizes of the new volumes in bytes.
         disk_bytes: Disk limit of the sandbox that is created with them.
+        count_existing: Whether to count the sandboxes and volumes that exist.
     """
     quota = index.quota
     if quota is NO_QUOTA or not sizes:
         return None
-    used = tables.used_everywhere(project)
+    used = tables.used_everywhere(project) if count_existing else ProjectAmounts()
     if quota.volumes and used.volumes + len(sizes) > quota.volumes:
         return over_quota(project, f"{used.volumes} of {quota.volumes} volumes in use")
     more = sum(sizes)
@@ -142,13 +149,16 @@ def check_quota(
 
 
 def check_quota_for_new_volumes(
-    tables: Tables, index: ProjectIndex, project: str, spec: Spec
+    tables: Tables, index: ProjectIndex, project: str, spec: Spec, *, count_existing: bool = True
 ) -> Refused | None:
     """Return why the quota does not allow the volumes that a new sandbox would add."""
     missing = {
         mount.name: mount.size_bytes for mount in spec.volumes if mount.name not in tables.volumes
     }
-    return check_quota(tables, index, project, tuple(missing.values()), spec.disk_bytes)
+    sizes = tuple(missing.values())
+    return check_quota(
+        tables, index, project, sizes, spec.disk_bytes, count_existing=count_existing
+    )
 
 
 def resolve(

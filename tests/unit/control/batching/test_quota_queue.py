@@ -11,6 +11,7 @@ from prism_control.state import commands as c
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.projects import CreateProject, Quota
 from prism_control.state.results import Ok, Refused
+from prism_control.state.specs import VolumeMount
 from prism_daemon_base.notifier import Notifier
 from tests.rigs.state_builders import MIB, Driver, create, spec
 from tests.unit.control.batching.harness import settle
@@ -167,3 +168,17 @@ async def test_a_create_is_not_repeated_if_the_cluster_has_no_room_for_its_histo
     with pytest.raises(QuotaExceededError, match="which a history needs"):
         await bench.queue.run("p", command.spec, deadline_s, submit)
     assert len(bench.queue) == 0
+
+
+@pytest.mark.parametrize("quota", [Quota(volumes=1), Quota(disk_bytes=150 * MIB)])
+async def test_volumes_that_exceed_the_whole_quota_do_not_block_later_creates(quota: Quota) -> None:
+    bench = Bench(quota)
+    volumes = tuple(VolumeMount(name, f"/{name}", size_bytes=100 * MIB) for name in ("a", "b"))
+    creates = asyncio.gather(
+        bench.create("large", disk_bytes=MIB, volumes=volumes),
+        bench.create("small", disk_bytes=MIB),
+    )
+    await settle()
+    assert bench.created == ["small"]
+    with pytest.raises(QuotaExceededError, match="volumes"):
+        await creates

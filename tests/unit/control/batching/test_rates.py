@@ -78,3 +78,14 @@ def test_retry_hints_are_short_again_soon_after_many_refusals() -> None:
             with pytest.raises(QuotaExceededError) as caught:
                 rates.check(command)
         assert caught.value.retry_after_s == pytest.approx(last_hint_s)
+
+
+def test_the_retry_hint_after_a_large_gang_is_long_enough() -> None:
+    driver = Driver()
+    driver.run(CreateProject("", "p", Quota(creates_per_second=2), 1))
+    rates = CreateRates(lambda: driver.machine, lambda: 0.0)
+    members = tuple(Member(f"r{number}", b"f", f"s{number}", f"n{number}") for number in range(21))
+    rates.check(CreateGang(members, spec(), project="p"))
+    with pytest.raises(QuotaExceededError) as caught:
+        rates.check(create(project="p"))
+    assert caught.value.retry_after_s == pytest.approx(10)
