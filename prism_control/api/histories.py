@@ -266,7 +266,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
 
 def _check_annotations(request: pb.AnnotateHistoryRequest) -> None:
     validation.check_reference(request.sandbox, "sandbox")
-    if request.ByteSize() > _ANNOTATE_BYTES_MAX or len(request.remove) > 2 * ANNOTATIONS_MAX:
+    validation.check_count(len(request.remove), 2 * ANNOTATIONS_MAX, "remove")
+    if request.ByteSize() > _ANNOTATE_BYTES_MAX:
         raise InvalidArgumentError("metadata: use at most 16 KiB in all", field="metadata")
     for field in ("scores", "metadata"):
         for key in getattr(request, field):

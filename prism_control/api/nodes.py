@@ -133,6 +133,8 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             return await call(request, timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             remote = from_peer_error(error, f"prism-agent on node {row.name}")
+            if remote.reason == WrongStateError.reason:  # a retry could crash the node again
+                raise remote from None
             raise NodeUnreachableError(remote.message, retry_after_s=1.0) from None
 
     async def WatchNodes(
@@ -141,10 +143,18 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         """Stream all nodes, and then each change of a node or of its allocated resources."""
         machine = await latest_machine(self._api, context)
         revision = machine.revision
-        allocated = _allocated(machine)
+        #: By node id: the allocated resources that the client has received last.
+        shown: dict[str, ResourceAmounts] = {}
+
+        def show(row: NodeRow, *, removed: bool = False) -> node_pb2.WatchNodesResponse:
+            shown[row.id] = machine.allocated(row.id)
+            if removed:
+                del shown[row.id]
+            return node_pb2.WatchNodesResponse(node=self._proto(machine, row), removed=removed)
+
         sent = 0
         for row in machine.nodes():
-            yield node_pb2.WatchNodesResponse(node=self._proto(machine, row))
+            yield show(row)
             sent += 1
         loop = asyncio.get_running_loop()
         compare_at = loop.time() + _COMPARE_INTERVAL_S
@@ -157,21 +167,16 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             for event in events:
                 revision = event.revision
                 if isinstance(event, NodeChanged | NodeRemoved):
-                    yield node_pb2.WatchNodesResponse(
-                        node=self._proto(machine, event.row),
-                        removed=isinstance(event, NodeRemoved),
-                    )
+                    yield show(event.row, removed=isinstance(event, NodeRemoved))
                     sent += 1
             if events:
                 is_compared = False
             elif not is_compared and loop.time() >= compare_at:
-                before = allocated
-                allocated = _allocated(machine)
                 is_compared = True
                 compare_at = loop.time() + _COMPARE_INTERVAL_S
                 for row in machine.nodes():
-                    if before.get(row.id) != allocated[row.id]:
-                        yield node_pb2.WatchNodesResponse(node=self._proto(machine, row))
+                    if shown.get(row.id) != machine.allocated(row.id):
+                        yield show(row)
                         sent += 1
             else:
                 with contextlib.suppress(TimeoutError):
@@ -284,8 +289,3 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         if (lag := lag_of_node(machine, row.id)) is not None:
             node.protection_lag.CopyFrom(lag)
         return node
-
-
-def _allocated(machine: Machine) -> dict[str, ResourceAmounts]:
-    """Return the allocated resources of each node, by node id."""
-    return {row.id: machine.allocated(row.id) for row in machine.nodes()}

@@ -4,9 +4,11 @@ import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import grpc.aio
 import pytest
+from msgspec.structs import replace
 from prism.cluster.v1 import cluster_pb2
-from prism.node.v1 import node_pb2
+from prism.node.v1 import node_pb2, node_pb2_grpc
 from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -16,13 +18,16 @@ from prism_contract.errors import (
     NotLeaderError,
     PrismError,
     TooManyCallsError,
+    WrongStateError,
 )
 from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.api.cluster import ClusterServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.batching.rates import WatchRates
+from prism_control.state.commands import CordonNode
 from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.specs import NO_RESOURCES
 from prism_daemon_base.caller import Caller, identity
 from tests.rigs.leader import CALL, Leader
 from tests.rigs.state_builders import register
@@ -122,3 +127,35 @@ async def test_watches_of_nodes_count_for_the_rate_of_their_project(
     with pytest.raises(TimeoutError, match="evals waits after 2"):
         async with asyncio.timeout(20):
             _ = [each async for each in watch]
+
+
+async def test_a_node_is_sent_again_when_its_sandboxes_return_to_the_earlier_amount(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.api.nodes._COMPARE_INTERVAL_S", 0)
+    leader = Leader()
+    leader.run(register("n1"))
+    watch = NodeServicer(leader.api, Mock()).WatchNodes(node_pb2.WatchNodesRequest(), CALL)
+    node = (await anext(watch)).node
+    leader.run(CordonNode(node.id, cordoned=True))
+    with monkeypatch.context() as patch:
+        patch.setattr(Machine, "allocated", lambda *_: replace(NO_RESOURCES, slots=1))
+        assert (await anext(watch)).node.sandboxes == 1
+    async with asyncio.timeout(5):
+        assert (await anext(watch)).node.sandboxes == 0
+
+
+async def test_the_refusal_of_a_second_crash_does_not_invite_a_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leader = Leader()
+    leader.run(register("n1"))
+    error = grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, Mock(), Mock())
+    stub = Mock(CrashNode=AsyncMock(side_effect=error))
+    refusal = RemoteError(to_status(WrongStateError("the node has just crashed")))
+    monkeypatch.setattr(node_pb2_grpc, "NodeServiceStub", lambda _: stub)
+    monkeypatch.setattr("prism_control.api.nodes.from_peer_error", lambda *_: refusal)
+    request = node_pb2.CrashNodeRequest(node=leader.machine.nodes()[0].name)
+    with pytest.raises(PrismError, match="just crashed") as raised:
+        await NodeServicer(leader.api, Mock()).CrashNode(request, CALL)
+    assert raised.value.reason == WrongStateError.reason
