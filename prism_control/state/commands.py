@@ -302,7 +302,7 @@ class ReviveNode(Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class CordonNode(Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Cordons or uncordons a node. Result: NodeOk, or Refused (NOT_FOUND).
+    """Cordons or uncordons a node. Result: NodeOk, or Refused (NOT_FOUND, WRONG_STATE).
 
     Attributes:
         node: Id or exact name.

@@ -198,10 +198,17 @@ def lose(tables: Tables, command: LoseNode) -> Applied:
 
 
 def cordon(tables: Tables, command: CordonNode) -> NodeOk | Refused:
-    """Cordon or uncordon a node. Uncordoning also ends a drain."""
+    """Cordon or uncordon a node. Uncordoning also ends a drain, and keeps a LEAVING machine."""
     node = tables.node(command.node)
     if node is None:
         return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node", resource="node")
+    instance = None if command.cordoned else tables.instances.get(node.name)
+    if instance is not None and instance.state is InstanceState.LEAVING:
+        wanted = replace(instance, state=InstanceState.WANTED, change_ms=tables.now_ms)
+        tables.instances[node.name] = wanted
+    elif instance is not None and instance.state is not InstanceState.WANTED:
+        text = f"node {node.name} of the node group {instance.group!r} will be stopped soon"
+        return Refused(RefusalKind.WRONG_STATE, f"{text}, so it takes no new sandboxes", "node")
     drain_ms = node.drain_ms if command.cordoned else 0
     if node.cordoned == command.cordoned and node.drain_ms == drain_ms:
         return NodeOk(node)

@@ -1,7 +1,7 @@
 """Projects: their rows, their commands, and the index of the sandboxes of each one.
 
 The rules for rows and commands of sandboxes apply here too. The default project has the empty name.
-It always exists, and has a row only after its quota or its weight was changed.
+It always exists, and has a row only after one of its settings was changed.
 """
 
 from __future__ import annotations

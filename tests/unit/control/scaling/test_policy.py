@@ -424,3 +424,23 @@ def test_a_leaving_node_that_an_operator_drains_is_not_taken_back(nodes_min):
     assert sorted(fleet.states()) == [WANTED, LEAVING], "a new machine starts"
     fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", WANTED),)))
     assert fleet.driver.machine.node(row.name).drain_ms, "an earlier decision does not end it"
+
+
+def test_an_uncordon_takes_a_leaving_node_back():
+    fleet = Fleet(group())
+    fleet.grow_for("s0")
+    (row,) = fleet.driver.machine.instances()
+    fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", LEAVING),)))
+    assert not fleet.driver.run_one(c.CordonNode(row.name, False)).node.cordoned
+    assert list(fleet.states()) == [WANTED]
+
+
+@pytest.mark.parametrize("state", [ENDING, STOPPING])
+def test_a_machine_that_will_be_stopped_cannot_be_uncordoned(state):
+    fleet = Fleet(group(nodes_min=1))
+    fleet.plan()
+    fleet.boot()
+    (row,) = fleet.driver.machine.instances()
+    fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", state),)))
+    assert isinstance(fleet.driver.run_one(c.CordonNode(row.name, False)), Refused)
+    assert fleet.driver.machine.node(row.name).cordoned
