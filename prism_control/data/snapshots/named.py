@@ -52,6 +52,7 @@ async def create_snapshot(
         if (first := _earlier_result(api, request)) is None:
             raise
         return first
+    saved.object_id = save.rows[0].reference.rpartition("/")[2]
     saved.redundancy.wanted = save.rows[0].copies
     saved.redundancy.reachable = 1
     return without_owners(saved)

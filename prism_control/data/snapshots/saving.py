@@ -63,9 +63,7 @@ async def save_disk(
     snapshot.kind = request.kind
     _set_origin(machine, sandbox, snapshot)
     snapshot.labels.update(request.labels)
-    if sandbox.spec.egress is not None:
-        # The node of a sandbox without processes gets new rules only at the next start.
-        snapshot.spec.network.CopyFrom(assignment_proto(sandbox, with_spec=True).spec.network)
+    _apply_updates(sandbox, snapshot)
     if not request.ttl.ToNanoseconds():
         snapshot.ClearField("expire_time")
     previous = sandbox.spec.image_object if sandbox.spec.image.startswith(SNAPSHOT) else ""
@@ -81,6 +79,22 @@ async def save_disk(
     snapshot.name = name.removeprefix(SNAPSHOT)
     snapshot.spec.image = name
     return snapshot, replace(save, rows=(row,))
+
+
+def _apply_updates(sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
+    """Set the parts of the spec that can change, because the node may have older ones.
+
+    New labels alone cause no assignment. The node of a sandbox without processes gets new limits
+    and network rules only at the next start.
+    """
+    current = assignment_proto(sandbox, with_spec=True).spec
+    snapshot.spec.labels.clear()
+    snapshot.spec.labels.update(current.labels)
+    if sandbox.spec.egress is not None:
+        snapshot.spec.network.CopyFrom(current.network)
+    if not snapshot.memory_format:  # a saved machine keeps the size with which it ran
+        snapshot.spec.limits.CopyFrom(current.limits)
+        snapshot.spec.limits.disk_bytes = max(current.limits.disk_bytes, snapshot.disk_bytes)
 
 
 def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:

@@ -248,6 +248,32 @@ async def test_of_snapshots_at_the_same_time_one_gets_the_name_and_a_repeated_re
     assert len(leader.machine.catalogue.reported_as(Status.TOMBSTONE)) == 2
 
 
+async def test_a_new_snapshot_has_its_object_id(leader: Leader) -> None:
+    leader.create_in_state(SandboxState.READY)
+    servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
+    leader.agents["CreateSnapshot"] = lambda _, request: saved_by_n1(leader, request.name)
+    request = snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name="a", request_id="r")
+    first = await servicer.CreateSnapshot(request, CALL)
+    again = await servicer.CreateSnapshot(request, CALL)
+    assert first.object_id
+    assert again.object_id == first.object_id
+
+
+async def test_a_snapshot_has_the_labels_and_limits_that_its_node_does_not_know_yet(
+    leader: Leader,
+) -> None:
+    leader.create_in_state(SandboxState.STOPPED)
+    leader.run(c.UpdateSandbox("u", b"u", "s1", labels=(("new", "1"),), processes_max=77))
+    known = {"labels": {"removed": "1"}, "limits": {"processes_max": 5}}
+    leader.agents["CreateSnapshot"] = lambda _, it: saved_by_n1(leader, it.name, spec=known)
+    servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
+    await servicer.CreateSnapshot(snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name="a"), CALL)
+    row = leader.machine.catalogue.named("snapshot://a")
+    spec = snapshot_pb2.Snapshot.FromString(row.details).spec
+    assert spec.labels == {"new": "1"}
+    assert spec.limits.processes_max == 77
+
+
 async def test_a_node_cannot_make_a_snapshot_temporary_or_give_it_a_foreign_image(
     leader: Leader,
 ) -> None:
