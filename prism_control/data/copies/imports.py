@@ -165,6 +165,11 @@ class RegionImports:
 
     # ── data ──
 
+    def origin_of(self, row: SavedRow) -> str:
+        """Return the region that an object, or a snapshot based on it, is from; empty for none."""
+        family = row, *self._api.machine().catalogue.children(row)
+        return next((each.origin for each in family if each.origin), "")
+
     def is_arriving(self, reference: str) -> bool:
         """Return whether a node is getting an object from another region."""
         if (transfer := self._transfers.get(reference)) is None:
@@ -195,8 +200,7 @@ class RegionImports:
             CopyInProgressError: Another node is already fetching the object.
             PrismError: No region has it any more, or it may not be copied.
         """
-        family = row, *self._api.machine().catalogue.children(row)
-        if not (origin := next((each.origin for each in family if each.origin), "")):
+        if not (origin := self.origin_of(row)):
             return None
         search = await self._search(row.name, row.id, waits_for_slow_regions=True)
         if search.found is None or _content(search.found[0]) != row.content:

@@ -80,6 +80,8 @@ class Indexer:
         except PrismError as error:
             self._log(error)
             return False
+        if has_all:
+            self._problem = ""
         return has_all
 
     async def _add(self, added: list[tuple[PartRow, bytes]]) -> None:

@@ -4,7 +4,12 @@ from collections.abc import AsyncIterator
 
 from prism.image.v1 import image_pb2 as pb
 
-from prism_contract.errors import CopyInProgressError, PermissionDeniedError
+from prism_contract.errors import (
+    CopyInProgressError,
+    NodeUnreachableError,
+    PermissionDeniedError,
+    WrongStateError,
+)
 from prism_contract.image_names import SNAPSHOT, short_name, split_owner, without_owner
 from prism_contract.names import shorten
 from prism_control.calls.agent_calls import open_call, pass_on
@@ -115,7 +120,28 @@ class TransferHandler:
             return pass_on(call, source.name)
         owner, row = self._authorize_read(machine, reader, request)
         from_region = None if row is None else self._copies.imports.read(row, request)
-        return from_region or self._relay.read(owner, row, request, context)
+        return from_region or self._read_locally(owner, row, request, context)
+
+    async def _read_locally(
+        self, owner: str, row: SavedRow | None, request: pb.ReadChunksRequest, context: Context
+    ) -> AsyncIterator[bytes]:
+        """Relay chunks within this region. A node may retry an interrupted copy from another one.
+
+        A new leader does not know the transfers of the old one. After a temporary error, the node
+        calls FindImage again, which begins a new transfer.
+        """
+        try:
+            async for response in self._relay.read(owner, row, request, context):
+                yield response
+        except WrongStateError as error:
+            if row is None or error.reason != "IMAGE_NODE_LOST":
+                raise
+            origin = self._copies.imports.origin_of(row)
+            needs = self._copies.needs(self._api.machine(), request.node_id)
+            if not origin or row.reference not in needs:
+                raise
+            text = f"image {row.plain_name}: the copy from the region {origin} was interrupted"
+            raise NodeUnreachableError(text, retry_after_s=1.0) from None
 
     def _authorize_read(
         self, machine: Machine, reader: NodeRow, request: pb.ReadChunksRequest

@@ -98,6 +98,20 @@ async def test_a_part_that_the_index_refuses_does_not_keep_others_out(
     assert len(leader.api.index.parts) == 9
 
 
+async def test_a_second_outage_of_the_index_is_logged_too(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader = leader_with(StreamSummary())
+    failure = WrongStateError("the disk is full")
+    leader.api.index.update = AsyncMock(side_effect=[failure, failure, None, failure])
+    leader.machine.histories.archive.load([part(0)[0]], ())
+    monkeypatch.setattr(indexer, "read_part", AsyncMock(return_value=part(0)[1]))
+    own = indexer.Indexer(leader.api)
+    for _ in range(4):
+        await own._try_update(is_first=False)
+    assert caplog.text.count("the disk is full") == 2
+
+
 async def test_queries_get_a_turn_between_large_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = leader_with(StreamSummary())
     update = leader.api.index.update = AsyncMock()

@@ -14,6 +14,7 @@ from prism_contract.errors import (
     AlreadyExistsError,
     CopyInProgressError,
     InvalidArgumentError,
+    NodeUnreachableError,
     NotFoundError,
     PermissionDeniedError,
     PrismError,
@@ -103,6 +104,19 @@ async def test_a_node_reads_only_the_images_that_its_sandboxes_need(leader: Lead
     leader.report(ObservedState.DELETED, "s9")
     with pytest.raises(PermissionDeniedError):
         await read(leader, secret.reference)
+
+
+@pytest.mark.parametrize(
+    ("origin", "error"), [("east", NodeUnreachableError), ("", WrongStateError)]
+)
+async def test_a_copy_from_another_region_that_a_new_leader_does_not_know_can_be_retried(
+    leader: Leader, origin: str, error: type[PrismError]
+) -> None:
+    reference = leader.save("app:1", id=DIGEST, origin=origin).reference
+    leader.agents["FindImage"] = Mock(side_effect=NotFoundError("no such image"))
+    leader.create_in_state(SandboxState.SCHEDULED, image="app:1")
+    with pytest.raises(error):
+        await read(leader, reference)
 
 
 async def test_a_node_reads_an_object_only_while_it_is_told_to_get_it(leader: Leader) -> None:
