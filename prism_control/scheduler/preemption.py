@@ -333,9 +333,7 @@ class Preemptor:
                 if -entry[0] <= lowest or row is None or row.displaced_by:
                     # A preempted sandbox does not preempt others, so preemptions cannot cascade.
                     break
-                turn = self._holds.queue
-                is_own = turn is not None and turn.shape.project == row.project
-                with self._holds.hold(() if is_own else (row.project,)):
+                with self._holds.hold(() if self._may_use_held_room(queue) else (row.project,)):
                     choices = self._choose(finder, queue, -entry[0])
                 if not choices:
                     failures += 1
@@ -347,10 +345,25 @@ class Preemptor:
                 preemptions += [self._claim(queue, choice, now_ms) for choice in choices]
         return tuple(preemptions)
 
+    def _may_use_held_room(self, queue: ShapeQueue) -> bool:
+        """Whether a shape may count on the room that is held for a turn of its own project.
+
+        A shape that only the hold keeps out needs no victims there, so it would simply take the
+        room. That requires a higher priority.
+        """
+        turn = self._holds.queue
+        if turn is None or not turn.members or turn.shape.project != queue.shape.project:
+            return False
+        first = self._pending.first_parked
+        return queue is turn or not queue.blocked_by_hold or first(queue)[0] < first(turn)[0]
+
     def _choose(self, finder: VictimFinder, queue: ShapeQueue, priority: int) -> list[Choice]:
         """Return a place for the next sandbox of a shape, or for each one of a gang."""
         shape = queue.shape
         nodes = self._cluster.usable(shape)
+        if shape.devices:
+            # Only a sample is searched, which could miss the few nodes that have devices.
+            nodes = [view for view in nodes if view.capacity.devices]
         if shape.volumes and (claimed := self._claims.nodes_with(shape.volumes)):
             nodes = [view for view in nodes if claimed == {view.row.id}]
         if not queue.is_gang:

@@ -146,3 +146,19 @@ def test_a_private_network_cannot_keep_more_than_its_node_has():
     assert len(leader.placed()) == 2
     assert leader.scheduler.cluster.nodes["n0"].memory_free == 0
     leader.check()
+
+
+@pytest.mark.parametrize("priority", [1, 2])
+def test_a_preemption_does_not_open_kept_room_to_a_sandbox_that_is_not_more_important(priority):
+    leader = almost_empty(2)
+    leader.run(sandbox("peer", "a", 100, "n0", priority=2))
+    leader.step()
+    ends(leader, "service0")
+    leader.run(sandbox("large", "a", 1000, "n0", priority=2))
+    leader.step()
+    leader.step(MIN_WAIT_MS)
+    leader.run(sandbox("small", "a", 100, "n0", priority=priority))
+    for _ in range(3):
+        assert leader.placed(1000) == {}
+    ends(leader, "peer")
+    assert leader.placed(1000) == {"large": "n0"}

@@ -406,3 +406,14 @@ def test_too_many_cpus_do_not_cost_a_project_its_share_of_the_devices():
     assert len(leader.placed()) == 3
     leader.run(create("b1", project="b", priority=9, devices=gpu))
     assert victims(leader) == {}
+
+
+def test_a_victim_with_a_device_is_found_among_many_nodes_without_devices():
+    leader = Leader()
+    gpu = (("nvidia.com/gpu", 1),)
+    leader.run(register("gpu", capacity=ResourceAmounts(10**5, 10**12, 10**12, 100, gpu)))
+    leader.run(*(register(f"n{k}", capacity=SMALL) for k in range(300)))
+    leader.run(create("batch", devices=gpu))
+    leader.step()
+    leader.run(create("chat", priority=1, devices=gpu))
+    assert victims(leader) == {"chat": ("batch",)}
