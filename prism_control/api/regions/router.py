@@ -95,6 +95,9 @@ class RegionRouter:
             if named := self._take_region(first):
                 name = named
                 _set_region(name)
+                if isinstance(first, pb.ForkSandboxRequest):
+                    first.name = first.name.removeprefix(f"{name}/")
+                    first.near = first.near.removeprefix(f"{name}/")
         if name in ("", here):
             if path in _STORING_CALLS:
                 check_may_be_here(self._machine(), here)

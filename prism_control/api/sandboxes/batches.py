@@ -26,7 +26,7 @@ from prism_control.data.histories.first_files import protect_creates
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
-from prism_control.state.model import SandboxRow
+from prism_control.state.model import NO_SUITABLE_NODE, SandboxRow, SandboxState
 from prism_control.state.results import GangOk, Refused
 from prism_control.state.specs import Gang, Spec, plain_name
 from prism_daemon_base import caller, loop_turns, tracing
@@ -101,6 +101,7 @@ class BatchHandler:
         )
         await self._waiter.wait_started(started, deadline_s)
         machine = self._api.machine()
+        gang = [it.id for it in outcomes if request.all_or_nothing and isinstance(it, SandboxRow)]
         for position, item in enumerate(requests):
             outcome = outcomes[position]
             if isinstance(outcome, SandboxRow):
@@ -114,9 +115,12 @@ class BatchHandler:
                         outcome,
                         deadline_s,
                         waits_for_node=item.wait_for_node,
+                        gang=gang,
                     )
                 except PrismError as error:
                     outcomes[position] = error
+                    if gang and error.reason == NO_SUITABLE_NODE:
+                        outcomes = [error if self._is_deleted(it) else it for it in outcomes]
         return b"".join(await _in_chunks(_encode_outcomes, outcomes))
 
     async def delete(
@@ -139,6 +143,12 @@ class BatchHandler:
             # The request has only names, but each sandbox may have 64 KiB of environment variables.
             response = b"".join(await _in_chunks(_encode_short_outcomes, outcomes))
         return response
+
+    def _is_deleted(self, outcome: _Outcome) -> bool:
+        if isinstance(outcome, PrismError):
+            return False
+        row = self._api.machine().sandbox_by_id(outcome.id)
+        return row is None or row.state is SandboxState.DELETED
 
     async def _submit_gang(
         self,

@@ -1,10 +1,10 @@
 """Deletes sandboxes that never started, so that new ones can have their names."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.names import generate_id
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, delete_command
 from prism_control.calls.context import ApiContext
@@ -15,6 +15,7 @@ from prism_control.state.model import (
     NO_SUITABLE_NODE,
     SandboxRow,
     SandboxState,
+    is_waiting,
 )
 from prism_control.state.report_handlers import NODE_FAILURES
 
@@ -26,18 +27,24 @@ async def wait_created(
     deadline_s: float,
     *,
     waits_for_node: bool,
+    gang: Iterable[str] = (),
 ) -> SandboxRow:
     """Return a new sandbox when it is READY, as `SandboxWaiter.wait_ready` does.
 
     If no existing node can run it, it is deleted, so that its name is free again. But a repeated
     request can find a sandbox that has run and was saved in the meantime, which is kept.
+
+    `gang` has the ids of the sandboxes that must start together with it. Those that wait for their
+    first start are deleted too, because the scheduler could start the rest as a smaller gang.
     """
     try:
         return await waiter.wait_ready(row.id, deadline_s, waits_for_node=waits_for_node)
     except WrongStateError as error:
         latest = api.machine().sandbox_by_id(row.id) or row
         if error.reason == NO_SUITABLE_NODE and not latest.ready_ms:
-            await _delete(api, waiter, [row], deadline_s)
+            others = (api.machine().sandbox_by_id(key) for key in gang if key != row.id)
+            waiting = [it for it in others if it and is_waiting(it) and not it.ready_ms]
+            await _delete(api, waiter, [row, *waiting], deadline_s)
         raise
 
 
@@ -78,13 +85,19 @@ async def free_names(
 
 
 async def _delete(
-    api: ApiContext, waiter: SandboxWaiter, rows: Iterable[SandboxRow], deadline_s: float
+    api: ApiContext, waiter: SandboxWaiter, rows: Sequence[SandboxRow], deadline_s: float
 ) -> None:
+    """Propose all deletes together, and wait until the sandboxes are removed."""
+    if not rows:
+        return
+    requests = (
+        sandbox_pb2.DeleteSandboxRequest(sandbox=row.id, request_id=generate_id("rq"), force=True)
+        for row in rows
+    )
+    for result in await api.submit_all([(delete_command(it), COMMAND_BYTES) for it in requests]):
+        if isinstance(result, PrismError):
+            raise result
     for row in rows:
-        request = sandbox_pb2.DeleteSandboxRequest(
-            sandbox=row.id, request_id=generate_id("rq"), force=True
-        )
-        await api.submit(delete_command(request), COMMAND_BYTES)
         await waiter.wait_deleted(row, deadline_s)
 
 

@@ -88,3 +88,11 @@ async def test_both_name_and_near_may_have_the_prefix_of_the_region(calls: Regio
     given = pb.CreateSandboxRequest(name="east/web", near="east/db")
     request, _ = await router.route(create, given, CALL, None)
     assert request == pb.CreateSandboxRequest(name="web", near="db")
+
+
+async def test_near_of_a_fork_may_have_the_prefix_of_the_region(calls: RegionCalls):
+    router = RegionRouter(lambda: Driver().machine, AsyncMock(), lambda: "east", calls)
+    fork = "/prism.sandbox.v1.SandboxService/ForkSandbox"
+    given = pb.ForkSandboxRequest(sandbox="east/web", name="east/copy", near="east/db")
+    request, _ = await router.route(fork, given, CALL, None)
+    assert request == pb.ForkSandboxRequest(sandbox="web", name="copy", near="db")

@@ -18,7 +18,7 @@ from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.model import NO_SUITABLE_NODE, ObservedState, SandboxState
 from prism_control.state.specs import OnNodeLoss
 from tests.rigs.leader import CALL, Leader
 from tests.rigs.state_builders import create, report, reports, with_env
@@ -64,6 +64,22 @@ async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_messa
     assert len(call.result()) < MESSAGE_BYTES_MAX
     answer = pb.BatchDeleteSandboxesResponse.FromString(call.result())
     assert [result.sandbox.id for result in answer.results] == keys
+
+
+async def test_a_gang_that_no_nodes_can_run_is_deleted_as_a_whole() -> None:
+    leader = Leader()
+    item = pb.CreateSandboxRequest(wait_until=pb.WAIT_UNTIL_READY)
+    request = pb.BatchCreateSandboxesRequest(requests=[item] * 3, all_or_nothing=True)
+    async with asyncio.TaskGroup() as tasks:
+        call = tasks.create_task(leader.sandboxes.BatchCreateSandboxes(request, CALL))
+        while not (keys := tuple(row.id for row in leader.machine.waiting())):
+            await leader.changed.wait()
+        explanation = c.Explanation(keys, "there are places for 2", (), NO_SUITABLE_NODE)
+        leader.run(c.AssignSandboxes(explanations=(explanation,)))
+    # After a delete of only one member, the scheduler could start the two others.
+    assert {each.sandbox for each in leader.log[-1].items} == set(keys)
+    results = pb.BatchCreateSandboxesResponse.FromString(call.result()).results
+    assert [result.reason for result in results] == [NO_SUITABLE_NODE] * 3
 
 
 async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -> None:
