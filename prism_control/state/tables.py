@@ -312,6 +312,8 @@ class Tables:
             self.histories.follow(updated, self.image_owner(row.project), self.now_ms)
         if row.spec.volumes and is_placed(row) and not is_placed(updated):
             self._release_volumes(row)
+        elif row.spec.volumes and row.state is SandboxState.LOST and is_placed(updated):
+            self._reclaim_volumes(updated)
         if self.moves:
             for move in [each for each in self.moves.values() if each.concerns(updated)]:
                 if not is_at_rest(updated, self.nodes[move.source_id]):
@@ -373,6 +375,15 @@ class Tables:
                 continue
             if not any(key in placed for key in self.volume_users.get(mount.name, ())):
                 self.put_volume(replace(volume, node_id="", node_name=""))
+
+    def _reclaim_volumes(self, row: SandboxRow) -> None:
+        """Give a recovered sandbox its network volumes back, unless one was used meanwhile."""
+        if any(self.volumes[mount.name].epoch != mount.epoch for mount in row.spec.volumes):
+            return
+        for mount in row.spec.volumes:
+            volume = self.volumes[mount.name]
+            if volume.directory and not volume.node_id:
+                self.put_volume(replace(volume, node_id=row.node_id, node_name=row.node_name))
 
     def put_node(self, row: NodeRow) -> NodeRow:
         """Add or replace a node. The caller must ensure that its name is free."""

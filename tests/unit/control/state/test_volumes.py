@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state.model import SandboxState
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject, Quota
 from prism_control.state.results import Applied, Assigned, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
-from tests.rigs.state_builders import Driver, create, register, restored
+from tests.rigs.state_builders import Driver, create, register, report, restored
 
 SIZE = 1 << 30
 
@@ -170,3 +170,23 @@ def test_build_caches_go_with_a_lost_node_that_is_replaced_or_old(name: str, aft
     driver.run(register("n2", name=name), after_ms=after_ms)
     assert driver.machine.node("n1") is None
     assert [row.name for row in driver.machine.volumes()] == ["data"]
+
+
+@pytest.mark.parametrize("is_used_meanwhile", [False, True])
+def test_a_stopped_sandbox_starts_after_a_node_loss_unless_its_network_volume_was_used(
+    is_used_meanwhile: bool,
+) -> None:
+    driver = Driver()
+    driver.run(register("n2"), on_network("data"), on_network("more"))
+    driver.create_in_state(SandboxState.STOPPED, volumes=mounts("data", "more"))
+    driver.run(c.LoseNode("n1", "i1", 0))
+    if is_used_meanwhile:
+        driver.run(create("s2", volumes=mounts("more")))
+        driver.place("s2", "n2")
+        driver.run(c.DeleteSandbox("", b"", "s2"))
+        driver.report(ObservedState.DELETED, "s2")
+    driver.run(register("n1", reports=(report(ObservedState.STOPPED, epoch=1),)))
+    assert driver.sandbox("s1").state is SandboxState.STOPPED
+    result = driver.run_one(c.StartSandbox("", b"", "s1"))
+    assert isinstance(result, Refused) == is_used_meanwhile
+    assert {row.node_id for row in driver.machine.volumes()} == {"" if is_used_meanwhile else "n1"}
