@@ -208,6 +208,8 @@ def _state_in(*states: SandboxState) -> _Condition:
 
 def _has_new_reason(row: SandboxRow, report: Report) -> bool:
     """Return whether a start has made progress, or a temporary reason was set or cleared."""
+    if row.state is SandboxState.FAILED and row.saved is not None:
+        return False  # its message must continue to name the copy
     is_temporary = report.reason in _TEMPORARY_REASONS or row.reason in _TEMPORARY_REASONS
     if not is_temporary and row.state is not SandboxState.STARTING:
         return False
@@ -423,7 +425,11 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
     is_ready = state is SandboxState.READY
     is_ending = must_end and state is stopping
     desired = row.desired if is_ending else _DESIRED_AFTER.get(state, row.desired)
-    saved = row.saved if state is SandboxState.STARTING else None
+    # As in `_record_end`: after a failed start from the copy, no other data is left.
+    before_loss = replace(row, state=row.state_before_loss or row.state)
+    keeps_copy = starts_from_saved_copy(before_loss) and state is SandboxState.FAILED
+    advice = saved_copy_hint(row) if keeps_copy else ""
+    saved = row.saved if keeps_copy or state is SandboxState.STARTING else None
     if _is_saved(row, report) and state in _ENDED:
         desired = DesiredState.SAVED
         saved = SavedMemory()
@@ -435,7 +441,7 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         memory_format=intern(report.memory_format) or row.memory_format,
         runtime=_runtime(row, report),
         reason=report.reason,
-        message=report.message[:_MESSAGE_LENGTH_MAX],
+        message=report.message[:_MESSAGE_LENGTH_MAX] + advice,
         last_seen_ms=0,
         state_before_loss=None,
         ready_ms=row.ready_ms or (tables.now_ms if is_ready else 0),

@@ -578,3 +578,21 @@ def test_a_sandbox_that_starts_from_its_copy_is_not_chosen_as_a_victim() -> None
     driver.run(create("winner", priority=9))
     schedule(driver)
     assert driver.sandbox("winner").claimed_node_id == ""
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_failed_start_from_the_copy_keeps_the_copy_and_names_it(is_cut_off: bool) -> None:
+    driver = saved(with_copy=True)
+    lose(driver)
+    driver.run(RESUME)
+    schedule(driver)
+    failed = report(O.FAILED, placed_epoch=2, epoch=2, reason="DATA_UNAVAILABLE", message="no peer")
+    if is_cut_off:
+        lose(driver, "n2")
+    else:
+        driver.run(reports(failed, node_id="n2"))
+    for _ in range(2):
+        driver.run(node("n2", reports=(failed,)))
+        assert where(driver) == (S.FAILED, "n2")
+        assert driver.machine.catalogue.named(COPY) is not None
+        assert "no peer; `prismctl create --snapshot paused-name-s1-" in driver.sandbox().message
