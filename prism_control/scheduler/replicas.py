@@ -116,9 +116,14 @@ class NodeRoles:
 
     def targets_for(self, row: SavedRow) -> list[NodeRow]:
         """Return the nodes that accept an object. Nodes without root cannot use all snapshots."""
-        origin_node = self._machine.node(row.node_id)
-        needs_root = origin_node is None or (SNAPSHOTS_LABEL, "") in origin_node.labels
-        return self._targets_with_root if row.is_snapshot and needs_root else self._targets
+        if not row.is_snapshot:
+            return self._targets
+        machine = self._machine
+        # If the node that saved it was removed, its holders show whether it needs root.
+        node_ids = [row.node_id] if machine.node(row.node_id) else machine.catalogue.holders(row)
+        nodes = filter(None, map(machine.node, node_ids))
+        needs_root = all((SNAPSHOTS_LABEL, "") in node.labels for node in nodes)
+        return self._targets_with_root if needs_root else self._targets
 
 
 class ReplicaPlanner:

@@ -45,8 +45,10 @@ class ProjectShares:
     def forget(self, project: str) -> None:
         """Remove a project without sandboxes."""
         self._weights.pop(project, None)
-        self._held.pop(project, None)
-        self._devices.pop(project, None)
+        # A create that will be refused may still have a reservation, which is released later.
+        if not any(self._held.get(project, ())):
+            self._held.pop(project, None)
+            self._devices.pop(project, None)
 
     def nodes_changed(self) -> None:
         """Record that the capacity of the cluster may have changed."""

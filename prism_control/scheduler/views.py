@@ -529,5 +529,5 @@ def _mib(size: int) -> str:
 
 
 def _host(address: str) -> str:
-    """Return the host of host:port."""
-    return address.rpartition(":")[0]
+    """Return the host of host:port, without the brackets of an IPv6 address."""
+    return address.rpartition(":")[0].strip("[]")

@@ -339,6 +339,13 @@ class Catalogue:
 
     def add(self, row: SavedRow) -> None:
         """Add an object. If an older object has the same name, the older one loses the name."""
+        self._insert(row)
+        for reference in row.pins:
+            # Otherwise a mounted object could have fewer replicas than its user.
+            if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
+                self._put(replace(mounted, copies=row.copies))
+
+    def _insert(self, row: SavedRow) -> None:
         self._put(row)
         self._count(row, 1)
         self._by_id.setdefault((row.owner, row.id), {})[row.reference] = None
@@ -351,9 +358,6 @@ class Catalogue:
             self.count_step(row, 1)
         for reference in row.pins:
             self.pin(reference)
-            # Otherwise a mounted object could have fewer replicas than its user.
-            if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
-                self._put(replace(mounted, copies=row.copies))
         if row.kind is Kind.BASE:
             self._bases[row.owner, *row.content] = row.reference
         if row.is_named:
@@ -491,7 +495,7 @@ class Catalogue:
     ) -> None:
         """Fill an empty catalogue. The caller adds the pins of sandboxes afterwards."""
         for row in rows:
-            self.add(row)
+            self._insert(row)
         for lease in leases:
             self.keep_mounted(lease, lease.mounted)
             self.pin(lease.pin)

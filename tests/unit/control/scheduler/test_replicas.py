@@ -18,7 +18,7 @@ from prism_control.scheduler.replicas import (
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import ChangeInstances, InstanceChange
-from prism_control.state.nodes import OBJECT_STORE_LABEL
+from prism_control.state.nodes import OBJECT_STORE_LABEL, PULLS_IMAGES_LABEL
 from prism_control.state.objects import (
     Kind,
     SavedRow,
@@ -76,6 +76,19 @@ def test_a_second_copy_is_made_once_and_again_when_a_node_is_lost():
     cluster.run(c.LoseNode("a", "i1", 0))
     assert cluster.settle() == ["c"]
     assert cluster.planner.wanting_count == 0
+
+
+@pytest.mark.parametrize(("has_root", "expected"), [(False, ["c"]), (True, [])])
+def test_nodes_without_root_replace_the_replica_of_a_removed_node_without_root(has_root, expected):
+    without_root = ((PULLS_IMAGES_LABEL, ""),)
+    cluster = Nodes()
+    for name in "ab":
+        cluster.run(register(name, name=name, labels=LABELS if has_root else without_root))
+    cluster.run(register("c", name="c", labels=without_root))
+    cluster.save(READY, "a", "b", node_id="a")
+    cluster.run(c.SuspectNode("a", "i1", 0), c.LoseNode("a", "i1", 0), c.RemoveNode("a"))
+    assert cluster.machine.node("a") is None
+    assert cluster.settle() == expected
 
 
 def test_nothing_is_copied_without_a_source_or_a_target_and_that_is_counted():

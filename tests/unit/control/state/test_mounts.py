@@ -51,6 +51,14 @@ def test_a_snapshot_keeps_what_its_sandbox_had_mounted() -> None:
     assert not state.live()
 
 
+def test_a_restart_does_not_change_the_replicas_that_a_chain_of_mounts_should_have() -> None:
+    state = State()
+    data = state.save("snapshot://data")
+    middle = state.save("snapshot://middle", mounted=(data.reference,))
+    state.save("snapshot://top", mounted=(middle.reference,), copies=2)
+    assert restored(state.machine).catalogue.rows == state.machine.catalogue.rows
+
+
 def test_a_digest_finds_nothing_under_another_name_or_of_another_project() -> None:
     state = State()
     data = state.save("data:1")
