@@ -187,8 +187,8 @@ class Fleet:
         )
 
     def _is_usable(self, row: InstanceRow) -> bool:
-        """Return whether a machine has a node that is neither LOST nor drained by an operator."""
-        return row.name in self._views and not self._views[row.name].row.drain_ms
+        """Return whether a machine has a node that is neither LOST nor cordoned by an operator."""
+        return row.name in self._views and not self._views[row.name].row.awaits_uncordon
 
     def stop_empty(self) -> None:
         """Stop the machines that are leaving and empty, that never registered, or that are lost."""

@@ -83,7 +83,7 @@ class Member(Struct, frozen=True, array_like=True, gc=False):
 
 
 class CreateGang(Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """Creates equal sandboxes: all or none. Result: Created, or Refused as for `CreateSandbox`.
+    """Creates equal sandboxes: all or none. Result: GangOk, or Refused as for `CreateSandbox`.
 
     Attributes:
         snapshot: For forks: adds the snapshot from which they start.
@@ -253,7 +253,7 @@ class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Adds a node, or records its agent's return. Result: NodeOk, or Refused (ALREADY_EXISTS).
+    """Adds a node, or records its agent's return. Result: NodeOk, or Refused.
 
     Attributes:
         lease_ms: The lease that the agent receives in the answer to this registration.

@@ -209,8 +209,8 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
             return False
     elif known.state in (InstanceState.ENDING, change.state):
         return False
-    elif change.state is InstanceState.WANTED and node is not None and node.drain_ms:
-        # Only an operator may end a drain.
+    elif change.state is InstanceState.WANTED and node is not None and node.awaits_uncordon:
+        # Only an operator may end a drain, or a cordon by an operator.
         return False
     tables.instances[change.name] = replace(known, state=change.state, change_ms=tables.now_ms)
     if node is not None:

@@ -114,6 +114,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             cordoned=is_leaving or any(each.cordoned for each in earlier_rows),
             drain_ms=max((each.drain_ms for each in earlier_rows), default=0),
             log_key=command.log_key,
+            cordoned_by_operator=any(each.cordoned_by_operator for each in earlier_rows),
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -210,9 +211,10 @@ def cordon(tables: Tables, command: CordonNode) -> NodeOk | Refused:
         text = f"node {node.name} of the node group {instance.group!r} will be stopped soon"
         return Refused(RefusalKind.WRONG_STATE, f"{text}, so it takes no new sandboxes", "node")
     drain_ms = node.drain_ms if command.cordoned else 0
-    if node.cordoned == command.cordoned and node.drain_ms == drain_ms:
-        return NodeOk(node)
-    return NodeOk(tables.put_node(replace(node, cordoned=command.cordoned, drain_ms=drain_ms)))
+    updated = replace(
+        node, cordoned=command.cordoned, cordoned_by_operator=command.cordoned, drain_ms=drain_ms
+    )
+    return NodeOk(node if updated == node else tables.put_node(updated))
 
 
 def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:

@@ -109,6 +109,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         last_seen_ms: When a leader last heard from the node, as of the last change of this row.
         drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
         log_key: The public key with which it signs its logs.
+        cordoned_by_operator: Whether `CordonNode` has cordoned it, and not only its node group.
     """
 
     id: str
@@ -128,6 +129,12 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     cordoned: bool = False
     drain_ms: int = 0
     log_key: bytes = b""
+    cordoned_by_operator: bool = False
+
+    @property
+    def awaits_uncordon(self) -> bool:
+        """Whether an operator has cordoned or drained it. Only an operator may end that."""
+        return self.cordoned_by_operator or bool(self.drain_ms)
 
     @property
     def is_certified(self) -> bool:

@@ -426,6 +426,28 @@ def test_a_leaving_node_that_an_operator_drains_is_not_taken_back(nodes_min):
     assert fleet.driver.machine.node(row.name).drain_ms, "an earlier decision does not end it"
 
 
+@pytest.mark.parametrize("is_cordoned_first", [False, True])
+def test_a_leaving_node_stays_cordoned_until_the_operator_who_cordoned_it_ends_that(
+    is_cordoned_first,
+):
+    fleet = Fleet(group())
+    fleet.grow_for("s0")
+    machine = fleet.driver.machine
+    (row,) = machine.instances()
+    leave = ChangeInstances((InstanceChange(row.name, "cpu", LEAVING),))
+    cordon = c.CordonNode(row.name, True)
+    fleet.run(*((cordon, leave) if is_cordoned_first else (leave, cordon)))
+    fleet.run(replace(register(machine.node(row.name).id), name=row.name))
+    fleet.run(PutNodeGroup(group(nodes_min=1), is_new=False))
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+    assert sorted(fleet.states()) == [WANTED, LEAVING], "a new machine starts"
+    take_back = ChangeInstances((InstanceChange(row.name, "cpu", WANTED),))
+    fleet.run(take_back)
+    assert machine.node(row.name).cordoned, "an earlier decision does not end it"
+    fleet.run(c.CordonNode(row.name, False), leave, take_back)
+    assert not machine.node(row.name).cordoned
+
+
 def test_an_uncordon_takes_a_leaving_node_back():
     fleet = Fleet(group())
     fleet.grow_for("s0")
