@@ -81,6 +81,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._authority = authority
         self._peers = peers
         self._other_apis = other_apis
+        #: The new tokens that wait for their commit, by id. They count for a project's limit.
+        self._creating: dict[str, TokenRow] = {}
 
     async def CreateToken(
         self, request: pb.CreateTokenRequest, context: Context
@@ -113,7 +115,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             key = generate_id("tk")
             project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
-            return await self._put(PutToken(row), secret)
+            self._creating[key] = row
+            try:
+                return await self._put(PutToken(row), secret)
+            finally:
+                del self._creating[key]
 
         return await self._api.forwarder.call(request, context, create)
 
@@ -272,10 +278,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             WrongStateError: The project has too many tokens. All projects share the cluster's
                 limit.
         """
+        stored = self._api.machine().tokens.rows
         project_tokens = [
-            row for row in self._api.machine().tokens.rows.values() if row.project == project
+            row for row in (stored | self._creating).values() if row.project == project
         ]
-        if any(plain_name(row.name) == name for row in project_tokens):
+        if any(plain_name(row.name) == name and row.id in stored for row in project_tokens):
             raise AlreadyExistsError(
                 f"name: there is already a token {name}",
                 field="name",
@@ -393,8 +400,11 @@ def _create_ticket(
             "or make the port public"
         )
     ticket = tickets.Ticket(sandbox.id, request.port, expire_s, token.id)
+    expire_ms = expire_s * 1000
+    if token.expire_ms:
+        expire_ms = min(expire_ms, token.expire_ms)
     return pb.CreatePortTicketResponse(
-        ticket=ticket.sign(token.digest, machine.ticket_key), expire_time=timestamp(expire_s * 1000)
+        ticket=ticket.sign(token.digest, machine.ticket_key), expire_time=timestamp(expire_ms)
     )
 
 

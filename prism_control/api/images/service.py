@@ -4,6 +4,7 @@ The leader serves all calls that store or remove an image, because it commits th
 """
 
 import hashlib
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
+    PrismError,
     WrongStateError,
 )
 from prism_contract.image_names import SHARED, add_owner, parse_image, snapshot_name
@@ -68,6 +70,9 @@ from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.objects import known_as
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
+#: A list has the 10,000 most recently used images of each node, and all saved images. The limit
+#: bounds the work that a hostile node can cause.
+_NODE_PAGES_MAX: Final = 5
 
 
 class ImageServicer(image_pb2_grpc.ImageServiceServicer):
@@ -104,11 +109,20 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> Sequence[image_pb2.Image]:
-            call = agent_of(self._api, node).ListImages(
-                image_pb2.ListImagesRequest(), **call_options(timeout_s)
-            )
-            images = (await call_agent(call, node.name)).images
-            return [image for image in images if show(confirm(machine, image), owner)]
+            deadline_s = time.monotonic() + timeout_s
+            visible: list[image_pb2.Image] = []
+            page_token = ""
+            for _ in range(_NODE_PAGES_MAX):
+                call = agent_of(self._api, node).ListImages(
+                    image_pb2.ListImagesRequest(page_token=page_token),
+                    **call_options(max(deadline_s - time.monotonic(), 0.0)),
+                )
+                listed = await call_agent(call, node.name)
+                visible += (it for it in listed.images if show(confirm(machine, it), owner))
+                page_token = listed.next_page_token
+                if not page_token:
+                    break
+            return visible
 
         machine, owner = await self._read(context)
         answers, failures = await ask_some(selected_nodes(machine, request.node), ask)
@@ -195,7 +209,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         """Remove an image from one node or from the cluster."""
         request.image = check_image(request.image)
         return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._remove(request, context)
+            request,
+            context,
+            lambda request, _left_s: self._remove(request, context),
+            _accept_removed,
         )
 
     async def _remove(
@@ -340,6 +357,17 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, SHARED if shared else image_owner(machine)
+
+
+def _accept_removed(
+    outcome: image_pb2.DeleteImageResponse | PrismError,
+) -> image_pb2.DeleteImageResponse:
+    """Treat a missing image as success, because an earlier attempt may have removed it."""
+    if not isinstance(outcome, PrismError):
+        return outcome
+    if outcome.reason != "IMAGE_NOT_FOUND":
+        raise outcome
+    return image_pb2.DeleteImageResponse()
 
 
 def _has_expected_digest(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:

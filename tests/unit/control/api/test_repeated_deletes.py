@@ -6,12 +6,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.history.v1.history_pb2 import DeleteHistoryRequest
+from prism.image.v1.image_pb2 import DeleteImageRequest
 from prism.node.v1.node_group_pb2 import DeleteNodeGroupRequest
 from prism.node.v1.node_pb2 import DeleteNodeRequest
 from prism.recording.v1.recording_pb2 import DeleteRecordingRequest
 
 from prism_contract.errors import NotFoundError, OutcomeUnknownError
 from prism_control.api.histories import HistoryServicer
+from prism_control.api.images.service import ImageServicer
 from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.recordings import RecordingServicer
@@ -22,6 +24,9 @@ from tests.rigs.leader import CALL, Leader
 Delete = Callable[[ApiContext], Awaitable[object]]
 
 DELETES: dict[str, Delete] = {
+    "image": lambda api: ImageServicer(api, Mock(), Mock()).DeleteImage(
+        DeleteImageRequest(image="x"), CALL
+    ),
     "node": lambda api: NodeServicer(api, Mock()).DeleteNode(DeleteNodeRequest(node="x"), CALL),
     "node group": lambda api: NodeGroupServicer(api).DeleteNodeGroup(
         DeleteNodeGroupRequest(name="x"), CALL

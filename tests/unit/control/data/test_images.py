@@ -464,3 +464,35 @@ async def test_a_pull_over_the_quota_does_not_remove_an_object_that_its_node_nam
         await handler.serve(request, leader.machine, "p.1", context)
     assert delete.call_args_list == []
     assert isinstance(caught.value, WrongAnswerError)
+
+
+async def test_the_list_has_the_pulled_images_of_later_pages_of_a_node(leader: Leader) -> None:
+    def list_images(_node: str, request: pb.ListImagesRequest) -> pb.ListImagesResponse:
+        number = int(request.page_token or 0)
+        image = pb.Image(digest=f"sha256:{number}", references=[f"example.org/app:{number}"])
+        # A hostile node never sends a last page.
+        return pb.ListImagesResponse(images=[image], next_page_token=str(number + 1))
+
+    leader.agents["ListImages"] = list_images
+    servicer = ImageServicer(leader.api, leader.quota, leader.copies)
+    listed = await servicer.ListImages(pb.ListImagesRequest(), CALL)
+    assert len(listed.images) == 5
+
+
+async def test_the_fallback_for_a_failed_registry_follows_a_tag_that_was_moved_back(
+    leader: Leader,
+) -> None:
+    good = pb.FindImageResponse(config=b"good", content_digest="good", is_complete=True)
+    bad = pb.FindImageResponse(config=b"bad", content_digest="bad", is_complete=True)
+    images = {digest_of(each): each for each in (good, bad)}
+    leader.agents["FindImage"] = lambda _address, request: images[request.digest]
+    machine = leader.machine
+    first = machine.find_node("n1")
+    second = machine.find_node("n2")
+    first_pulls = leader.copies.first_pulls
+    for digest in images:
+        with pytest.raises(NotFoundError):
+            await first_pulls.find(machine, first, "app:1", digest)
+    await first_pulls.find(machine, second, "app:1", digest_of(good))
+    found = await first_pulls.find_latest(machine, second, "app:1")
+    assert [image.config for image, _ in found] == [b"good"]

@@ -1,5 +1,6 @@
 """AccessServicer: who may manage which token."""
 
+import asyncio
 import hashlib
 import time
 from dataclasses import replace
@@ -17,8 +18,10 @@ from prism_contract.errors import (
 )
 from prism_control.api.access.service import AccessServicer
 from prism_control.state.commands import Command
+from prism_control.state.model import SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
+from prism_control.state.results import Result
 from prism_control.state.tokens import PutToken, TokenRow
 from prism_daemon_base import caller
 from prism_daemon_base.caller import Caller, Role
@@ -175,3 +178,30 @@ async def test_an_admin_cannot_take_over_the_login_of_a_person() -> None:
     caller.identity.set(Caller("admin", Role.ADMIN, ""))
     with pytest.raises(WrongStateError, match="login"):
         await leader.service.RotateToken(pb.RotateTokenRequest(token="tk-3"), CALL)
+
+
+async def test_concurrent_calls_do_not_exceed_the_tokens_of_a_project() -> None:
+    leader = Tokens()
+    rows = (TokenRow(f"tk-e{n}", f"evals/{n}", Role.USER, "evals", b"e%d" % n) for n in range(497))
+    leader.run(*map(PutToken, rows))
+
+    async def submit(command: Command, _size: int) -> Result:
+        await asyncio.sleep(0)
+        return leader.run_one(command)
+
+    service = AccessServicer(replace(leader.api, submit=submit), Mock(), Mock(), tuple)
+    caller.identity.set(Caller("admin", Role.ADMIN, "evals"))
+    requests = (pb.CreateTokenRequest(name=f"new{n}", role=pb.ROLE_USER) for n in range(5))
+    await asyncio.gather(
+        *(service.CreateToken(it, CALL) for it in requests), return_exceptions=True
+    )
+    assert sum(row.project == "evals" for row in leader.machine.tokens.rows.values()) == 500
+
+
+async def test_a_ticket_expires_with_its_token() -> None:
+    leader = Tokens()
+    leader.create_in_state(SandboxState.PENDING, "s1")
+    caller.identity.set(Caller("ann", Role.USER, "", token_id="tk-1"))
+    request = pb.CreatePortTicketRequest(sandbox="s1", port=80)
+    ticket = await leader.service.CreatePortTicket(request, CALL)
+    assert ticket.expire_time.ToMilliseconds() == leader.machine.tokens.rows["tk-1"].expire_ms
