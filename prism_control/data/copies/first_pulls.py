@@ -54,7 +54,7 @@ class FirstPulls:
         #: By short reference and digest. The digest alone is not enough, because a node could claim
         #: any digest for its reference.
         self._images: dict[tuple[str, str], _Pulled] = {}
-        #: By a short reference: the digest of the image that a node was last told to pull for it.
+        #: By a short reference: the digest that a node has last received for it from the registry.
         self._latest: dict[str, str] = {}
 
     async def find(
@@ -83,6 +83,7 @@ class FirstPulls:
                 self._images[key] = self._images.pop(key)
                 others = (each for each in pulled.others[1 - _NODES_MAX :] if each != reader.id)
                 pulled.others = [*others, reader.id]
+                self.note(reader, reference, digest)  # a tag can move back to an earlier image
                 return with_neighbours(found, reader)
             if is_running:
                 raise CopyInProgressError("another node pulls it from its registry")
