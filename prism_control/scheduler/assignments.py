@@ -188,8 +188,7 @@ class AgentDispatch:
         elif row.awaits_history:
             return
         sent = self._sent.get(key)
-        # After a failed save, a node only retries if it receives the assignment again.
-        is_due = row.desired is DesiredState.SAVED and key in self._updates
+        is_due = key in self._updates and _may_be_retry(row)
         if sent is not None and sent == _sent_state(row) and not is_due:
             self._updates.pop(key, None)
             self._starts.discard(row)
@@ -264,6 +263,16 @@ def _is_start(row: SandboxRow) -> bool:
     return row.desired is DesiredState.RUNNING and row.state in _STARTING_STATES
 
 
+def _may_be_retry(row: SandboxRow) -> bool:
+    """Return whether a save, pause or resume is requested.
+
+    After a failure, a node only retries these if it receives the assignment again.
+    """
+    if row.state is SandboxState.PAUSED and row.desired is DesiredState.RUNNING:
+        return True
+    return row.desired is DesiredState.SAVED or row.desired is DesiredState.PAUSED
+
+
 def _sent_state(row: SandboxRow) -> _SentState:
     spec = row.spec
     return (
@@ -286,5 +295,10 @@ def _sent_state(row: SandboxRow) -> _SentState:
 
 def _size(row: SandboxRow) -> int:
     """Return an upper bound for the size of an assignment in a message, in bytes."""
+    if not needs_spec(row):
+        return _ASSIGNMENT_BYTES
     # Short texts and numbers take up to twice as many bytes in protobuf.
-    return _ASSIGNMENT_BYTES + (2 * spec_bytes(row.spec) if needs_spec(row) else 0)
+    size = _ASSIGNMENT_BYTES + 2 * spec_bytes(row.spec)
+    if row.recovery is not None:
+        size += len(row.recovery.calls) + len(row.recovery.message.encode())
+    return size

@@ -89,9 +89,11 @@ class Explainer:
         budget = EXPLAINED_MAX
         shapes = _EXPLAINED_SHAPES_MAX
         outlook: Outlook | None = None
-        for queue in self._pending.shapes():
-            if not queue.parked or not budget:
-                continue
+        parked = (queue for queue in self._pending.shapes() if queue.parked)
+        # The longest overdue come first. Otherwise the first shapes would use up every pass.
+        for queue in sorted(parked, key=lambda queue: queue.explain_ms):
+            if not budget:
+                break
             self.next_ms = now_ms + _EXPLAIN_PASS_MS
             if queue.explain_ms <= now_ms and shapes:
                 shapes -= 1

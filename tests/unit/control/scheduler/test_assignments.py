@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scheduler.assignments import AgentDispatch, Dispatch
 from prism_control.state import commands as c
-from prism_control.state.model import DesiredState, ObservedState, SandboxState
+from prism_control.state.events import SandboxChanged
+from prism_control.state.model import DesiredState, ObservedState, Recovery, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
 from tests.rigs.state_builders import Driver, create, register, with_env
@@ -157,3 +159,39 @@ def test_a_start_that_is_sent_again_is_counted_once():
     session.report(ObservedState.READY, "s1")
     session.place("s2")
     assert agent.has_prompt_start
+
+
+def test_the_calls_of_recovered_sandboxes_count_towards_the_size_of_a_batch():
+    session = Session()
+    session.open()
+    session.place("s1")
+    (row,) = session.driver.machine.sandboxes_on("n1")
+    recovered = replace(row, state=SandboxState.READY, recovery=Recovery(calls=bytes(32_000)))
+    rows = [replace(recovered, id=f"s{k}") for k in range(200)]
+    batches = AgentDispatch("n1", rows, ()).complete()
+    assert sum(map(len, batches)) == len(rows)
+    for batch in batches:
+        assert sum(assignment_proto(each).ByteSize() for each in batch) < MESSAGE_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("state", "wanted", "reverted"),
+    [
+        (SandboxState.READY, DesiredState.PAUSED, RUN),
+        (SandboxState.PAUSED, RUN, DesiredState.PAUSED),
+    ],
+)
+def test_a_pause_or_resume_that_is_repeated_right_after_its_failure_is_sent_again(
+    state, wanted, reverted
+):
+    session = Session()
+    session.open()
+    session.place("s1")
+    (row,) = session.driver.machine.sandboxes_on("n1")
+    requested = replace(row, state=state, desired=wanted)
+    failed = replace(requested, desired=reverted)
+    agent = AgentDispatch("n1", [requested], ())
+    agent.complete()
+    agent.observe(SandboxChanged(row=failed, previous=requested))
+    agent.observe(SandboxChanged(row=requested, previous=failed))
+    assert agent.take() == [requested]

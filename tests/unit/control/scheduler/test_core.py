@@ -337,3 +337,13 @@ def test_a_queued_sandbox_starts_on_a_node_whose_disk_is_overcommitted():
     leader.run(register(capacity=ResourceAmounts(10**5, 10**12, 300 * MIB, 1), reports=has))
     assert leader.driver.sandbox("s1").state is SandboxState.QUEUED
     assert leader.placed() == {"s1": "n1"}
+
+
+def test_later_shapes_are_explained_although_the_first_ones_are_due_again():
+    leader = Leader()
+    leader.run(register())
+    leader.run(*(create(f"s{k}", memory_bytes=10**15 + k) for k in range(48)))
+    for _ in range(12):
+        leader.step(500)
+    reasons = {leader.driver.sandbox(f"s{k}").wait_reason for k in range(48)}
+    assert reasons == {"NO_SUITABLE_NODE"}
