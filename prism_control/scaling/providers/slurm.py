@@ -65,8 +65,10 @@ def _comment(group: str) -> str:
 
 def _jobs(group: str) -> list[_Job]:
     """Return the jobs of a group that wait, run or end."""
-    states = "--states=PENDING,RUNNING,SUSPENDED,COMPLETING"
-    lines = _run("squeue", "--me", "--noheader", states, "--format=%A %T %L %j %k").splitlines()
+    # A job is CONFIGURING while its machine boots. `--all` includes hidden partitions.
+    states = "--states=PENDING,CONFIGURING,RUNNING,SUSPENDED,COMPLETING"
+    columns = "--format=%A %T %L %j %k"
+    lines = _run("squeue", "--me", "--all", "--noheader", states, columns).splitlines()
     rows = (line.strip().split(" ", 4) for line in lines)
     return [_Job(*each[:4]) for each in rows if each[4:] == [_comment(group)]]
 

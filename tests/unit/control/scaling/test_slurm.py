@@ -123,3 +123,12 @@ def test_what_cannot_be_started_says_why(root: Path) -> None:
 def test_the_agent_has_each_flag_that_an_option_can_set() -> None:
     known = {flag for each in command.params for flag in each.opts}
     assert {f"--{each}" for each in AGENT_FLAGS} <= known
+
+
+def test_jobs_are_listed_while_their_machine_boots_and_in_hidden_partitions(root: Path) -> None:
+    (root / "squeue").write_text(
+        "#!/bin/sh\n"
+        'case "$*" in *CONFIGURING*) echo 1 CONFIGURING 1:00:00 hpc-1 prism:hpc ;; esac\n'
+        'case "$*" in *--all*) echo 2 RUNNING 1:00:00 hpc-2 prism:hpc ;; esac\n'
+    )
+    assert provider.succeed("list", group="hpc") == ["hpc-1", "hpc-2"]
