@@ -147,6 +147,22 @@ async def test_a_step_is_not_tried_again_if_its_base_has_no_replica_left(
     assert raised.value.retry == retry
 
 
+async def test_a_recovery_does_not_use_a_step_that_another_node_describes_during_its_load(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leader = Leader()
+    leader.run(register("n1"), register("n2"))
+    step = steps.Step(Mock(id="sb-1", owner=""), Mock(earlier_step=None), Mock(writer=""), 1)
+    makers = iter(("n2", "n1"))
+    save = AsyncMock(side_effect=lambda *_: leader.save(step.name, node_id=next(makers)))
+    monkeypatch.setattr(steps, "ask_readers", save)
+    target = leader.machine.node("n1")
+    with pytest.raises(StepPendingError):
+        await steps.make_snapshot(leader.api, step, Mock(), target, is_recovery=True)
+    saved = await steps.make_snapshot(leader.api, step, Mock(), target, is_recovery=True)
+    assert saved.node_id == "n1"
+
+
 async def test_each_use_renews_the_snapshot_of_a_step() -> None:
     now_ms = time.time_ns() // 1_000_000
     row = Mock(is_cache=False, is_durable=False, expire_ms=now_ms)

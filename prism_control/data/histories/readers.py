@@ -137,8 +137,11 @@ async def summarize_on(
     calls_bytes_max = _CALLS_BYTES_MAX if request.HasField("earlier_calls") else 0
     for stream, summary in zip(streams, answer.streams, strict=True):
         summary.problem = summary.problem[:500]
+        summary.gap = summary.gap[:500]
         if outdated and stream.last_step is None and not summary.problem:
             summary.problem = outdated
+        # Each command counts the CPU time of its whole sandbox, so a true sum can be this large.
+        summary.cpu_us = min(summary.cpu_us, _NUMBER_MAX)
         numbers = _numbers_of(summary)
         if (
             min(numbers) < 0

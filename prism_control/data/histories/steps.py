@@ -11,7 +11,13 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.causes import BASE_UNAVAILABLE
-from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError, WrongStateError
+from prism_contract.errors import (
+    AlreadyExistsError,
+    NotFoundError,
+    PrismError,
+    StepPendingError,
+    WrongStateError,
+)
 from prism_contract.image_names import (
     SNAPSHOT,
     add_owner,
@@ -241,6 +247,8 @@ async def make_snapshot(
         raise
     if (saved := api.machine().catalogue.named(step.name)) is None:
         raise no_step(step.history.id, step.number)
+    if is_recovery and saved.node_id not in nodes:
+        raise StepPendingError("another node has described the step meanwhile")
     return saved
 
 

@@ -71,6 +71,19 @@ async def test_a_node_cannot_fill_the_index_with_short_paths() -> None:
     assert ["invalid summary" in it.problem for it in found.values()] == [True]
 
 
+async def test_a_stream_stays_readable_if_its_commands_add_up_to_a_huge_cpu_time() -> None:
+    """Each of 200 overlapping commands counts the 16 cores of its sandbox for a day."""
+    leader = leader_with(StreamSummary(steps=201, cpu_us=200 * 16 * 86_400 * 10**6))
+    (stream,) = leader.machine.histories.rows["sb-1"].streams
+    assert (await readers.summarize_stored(leader.api, stream)).steps == 201
+
+
+async def test_a_stream_stays_readable_if_the_reason_for_its_gap_is_long() -> None:
+    leader = leader_with(StreamSummary(steps=1, gap="x" * 20_000))
+    (stream,) = leader.machine.histories.rows["sb-1"].streams
+    assert (await readers.summarize_stored(leader.api, stream)).gap.startswith("x")
+
+
 async def test_one_failed_read_does_not_archive_an_old_history_without_its_steps() -> None:
     leader = leader_with(StreamSummary(problem="the node restarts"))
     own = archiver.Archiver(leader.api, tuple, archiver.ArchiveDelays(0, 1))
