@@ -85,6 +85,8 @@ class LoginConfigFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._version = self._find_version()
+        #: Whether to read the file again although it has not changed: the error may be temporary.
+        self._read_has_failed = False
         try:
             self._config = read_config(path)
         except (OSError, InvalidArgumentError) as error:
@@ -93,13 +95,17 @@ class LoginConfigFile:
     def current(self) -> LoginConfig:
         """Return the configuration. If the file has become invalid, the last valid one remains."""
         version = self._find_version()
-        if version != self._version:
+        is_new = version != self._version
+        if is_new or self._read_has_failed:
             self._version = version
+            self._read_has_failed = False
             try:
                 self._config = read_config(self._path)
                 logger.info("--login-config: %s has changed", self._path)
             except (OSError, InvalidArgumentError) as error:
-                logger.error("--login-config: %s", _describe(self._path, error))
+                self._read_has_failed = isinstance(error, OSError)
+                if is_new or not self._read_has_failed:
+                    logger.error("--login-config: %s", _describe(self._path, error))
         return self._config
 
     def _find_version(self) -> tuple[int, ...]:
@@ -107,9 +113,7 @@ class LoginConfigFile:
             status = self._path.stat()
         except OSError:
             return ()
-        # A file that could not be read may be readable after chmod or chown.
-        access = status.st_mode, status.st_uid, status.st_gid
-        return status.st_mtime_ns, status.st_ino, status.st_size, *access
+        return status.st_mtime_ns, status.st_ino, status.st_size
 
 
 def read_config(path: Path) -> LoginConfig:

@@ -149,9 +149,10 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
                     f"project {command.name!r} is in the file of `prismd --login-config`: remove "
                     "it there first, or its people could log in to a later project of this name"
                 )
-            _check_no_snapshots(machine, command.name)
             users = [row for row in machine.sandboxes() if row.project == command.name]
             await wait_for_pending_deletes(self._api, users, left_s)
+            # Check this last, because a snapshot may have been completed during the wait.
+            _check_no_snapshots(self._api.machine(), command.name)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.errors import NotFoundError, PrismError, RegionUnreachableError
+from prism_contract.limits import MIB
 from prism_contract.names import shorten
 from prism_contract.rpc.call_end import CallEnd
 from prism_contract.rpc.channels import ChannelPool
@@ -27,6 +28,12 @@ Batch = TypeVar(
 )
 #: Both batch responses have the results in the same field.
 _Results: Final = sandbox_pb2.BatchCreateSandboxesResponse
+#: Size limit of the merged results of deletes, which must fit into a message of 4 MiB.
+_RESULTS_BYTES_MAX: Final = 3 * MIB
+#: The fields of a spec that are left out of larger results, as in the response of a single region.
+_LARGE_FIELDS: Final = (
+    "env", "start_command", "mounts", "labels", "node_selector", "network", "volumes", "secrets",
+)  # fmt: skip
 #: Time that is reserved for the response from the farthest region, and for passing it to the
 #: client.
 _MARGIN_S: Final = 0.5
@@ -143,9 +150,13 @@ class RegionCalls:
         by_position: dict[int, sandbox_pb2.ItemResult] = {}
         for region, results in zip(parts, await asyncio.gather(*map(serve, parts)), strict=True):
             by_position.update(zip(parts[region], results, strict=True))
-        return _Results(
-            results=[each for _, each in sorted(by_position.items())]
-        ).SerializeToString()
+        merged = _Results(results=[each for _, each in sorted(by_position.items())])
+        is_delete = isinstance(batch, sandbox_pb2.BatchDeleteSandboxesRequest)
+        if is_delete and merged.ByteSize() > _RESULTS_BYTES_MAX:
+            for result in merged.results:
+                if result.HasField("sandbox"):
+                    _remove_large_fields(result.sandbox.spec)
+        return merged.SerializeToString()
 
     async def stream(
         self, row: RegionRow, path: str, request: Any, context: ServerCall
@@ -200,6 +211,11 @@ class RegionCalls:
             retry_after_s=_RETRY_AFTER_S if may_answer else None,
             metadata={"region": row.name},
         )
+
+
+def _remove_large_fields(spec: Message) -> None:
+    for name in _LARGE_FIELDS:
+        spec.ClearField(name)
 
 
 def no_region(name: str) -> NotFoundError:

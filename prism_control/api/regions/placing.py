@@ -9,6 +9,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import (
@@ -149,8 +150,8 @@ class RegionPlacer:
                     _check_runtime(request, isolation)
                     choices[position] = _pass_on(_parse(request), first)
             elif earlier_answer is None and candidates:
-                count = len(requests) if is_gang else 1
-                if choice := self._choose(request, candidates, placement, count):
+                members = requests if is_gang else [request]
+                if choice := self._choose(members, candidates, placement):
                     choices[position] = choice
                     regions[position] = choice.region
             elif not regions[position]:
@@ -202,12 +203,18 @@ class RegionPlacer:
 
     def _choose(
         self,
-        request: pb.CreateSandboxRequest,
+        members: Sequence[pb.CreateSandboxRequest],
         candidates: Sequence[Candidate],
         placement: Placement,
-        count: int,
     ) -> PassOn | None:
-        """Return the command that forwards a request; None if this region serves it."""
+        """Return the command that forwards the first request; None if this region serves it.
+
+        Args:
+            members: One request, or all requests of a gang.
+            candidates: The regions to choose from.
+            placement: Decides between the regions that have room.
+        """
+        request = members[0]
         machine = self._api.machine()
         here = self._api.region()
         project = current_project()
@@ -220,11 +227,16 @@ class RegionPlacer:
             # The runtime is not allowed. Serve the request here, so that it fails with that error.
             return None
         # A name that is taken here must not create a second sandbox in another region.
-        is_taken = request.name and machine.sandbox(request.name, project) is not None
-        if request.near or is_taken or is_tied(command.spec):
+        is_taken = any(it.name and machine.sandbox(it.name, project) is not None for it in members)
+        spec = command.spec
+        row = machine.project(project)
+        if row is not None and spec.egress is not None and not spec.downloads:
+            # The project's default can name a recording, which belongs to this region.
+            spec = replace(spec, downloads=row.downloads)
+        if request.near or is_taken or is_tied(spec):
             own = [each for each in candidates if each.name == here]
             candidates = own or candidates
-        region = choose(candidates, placement, needs_of(command.spec), count)
+        region = choose(candidates, placement, needs_of(spec), len(members))
         return None if region == here else _pass_on(command, region)
 
 

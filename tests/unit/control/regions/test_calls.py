@@ -4,13 +4,14 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
 from prism_contract.errors import NoLeaderError, TooManyCallsError
+from prism_contract.limits import MIB
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import RegionRouter
@@ -96,3 +97,15 @@ async def test_near_of_a_fork_may_have_the_prefix_of_the_region(calls: RegionCal
     given = pb.ForkSandboxRequest(sandbox="east/web", name="east/copy", near="east/db")
     request, _ = await router.route(fork, given, CALL, None)
     assert request == pb.ForkSandboxRequest(sandbox="web", name="copy", near="db")
+
+
+async def test_the_results_of_deletes_in_several_regions_fit_into_a_message(calls: RegionCalls):
+    deleted = pb.Sandbox(id="sb-1", spec=pb.SandboxSpec(env={"LARGE": "x" * 60_000}))
+    part = pb.BatchDeleteSandboxesResponse(results=[pb.ItemResult(sandbox=deleted)] * 40)
+    serve = AsyncMock(return_value=part.SerializeToString())
+    batch = pb.BatchDeleteSandboxesRequest(requests=[pb.DeleteSandboxRequest()] * 80)
+    with patch.object(calls, "answer_in_time", serve):
+        merged = await calls.spread(Driver().machine, "", batch, [None, "west"] * 40, 60, serve)
+    assert len(merged) < 4 * MIB
+    results = pb.BatchDeleteSandboxesResponse.FromString(merged).results
+    assert [each.sandbox.id for each in results] == ["sb-1"] * 80

@@ -1,28 +1,30 @@
 """What stays in a region, and what another region may read."""
 
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from google.protobuf import empty_pb2
 from prism.image.v1 import image_pb2
+from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import NotFoundError, PermissionDeniedError, WrongStateError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.regions import matches
 from prism_control.api.regions import exports
+from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter
 from prism_control.data.copies.regions import OtherRegions
 from prism_control.data.copies.sources import digest_of
-from prism_control.scheduler.regions import is_tied
-from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.scheduler.regions import Offer, is_tied
+from prism_control.state.projects import NO_QUOTA, CreateProject, Placement, UpdateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_control.state.specs import ImageMount
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller
 from tests.rigs.leader import CALL, Leader
-from tests.rigs.state_builders import register, spec
+from tests.rigs.state_builders import create, register, spec
 
 
 class East(Leader):
@@ -147,3 +149,37 @@ async def test_regions_that_the_project_may_not_use_are_not_asked():
         others = OtherRegions(replace(east.api, region=lambda: "east"), Mock())
         found = others.to_ask(east.machine, east.machine.image_owner("p"))
         assert [row.name for row in found] == asked
+
+
+async def place(east: East, batch: sandbox_pb2.BatchCreateSandboxesRequest) -> list[str | None]:
+    """Return the regions that `east` chooses if only `west` has room. None means `east`."""
+    east.run(
+        PutRegions((RegionRow("east", "cl-e", ("e1:8008",), b"of-east", 5),)),
+        UpdateProject("p", NO_QUOTA, 1, placement=Placement.NEAREST),
+    )
+    room = Mock(offers=[Offer(None, 0.0, {}, {}, {"slots": 10})])
+    exchange = Mock(contacts={"cl-w": Mock(problem="", round_trip_s=0.1, summary=room)})
+    own = Mock(summary=lambda: (Mock(offers=[]),))
+    calls = AsyncMock()
+    placer = RegionPlacer(replace(east.api, region=lambda: "east"), own, lambda: exchange, calls)
+    await placer.create_batch(AsyncMock(), batch, 60)
+    return list(calls.spread.call_args.args[3])
+
+
+async def test_a_sandbox_that_uses_the_default_recording_of_its_project_stays():
+    east = East()
+    east.run(UpdateProject("p", NO_QUOTA, 1, downloads="replay:deps"))
+    egress = {"mode": "NETWORK_MODE_EGRESS", "allow_dns": [{"name": "example.org"}]}
+    specs = [{"network": egress}, {"network": egress, "downloads": "direct"}, {}]
+    requests = [{"request_id": f"r-{index}", "spec": each} for index, each in enumerate(specs)]
+    batch = sandbox_pb2.BatchCreateSandboxesRequest(requests=requests)
+    assert await place(east, batch) == [None, "west", "west"]
+
+
+@pytest.mark.parametrize(("taken", "region"), [("a", None), ("b", None), ("other", "west")])
+async def test_a_gang_stays_if_any_of_its_names_is_taken(taken, region):
+    east = East()
+    east.run(create(taken, project="p"))
+    requests = [{"request_id": f"gang-{name}", "name": name} for name in "ab"]
+    batch = sandbox_pb2.BatchCreateSandboxesRequest(requests=requests, all_or_nothing=True)
+    assert await place(east, batch) == [region, region]

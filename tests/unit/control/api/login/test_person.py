@@ -138,3 +138,14 @@ def test_a_file_that_could_not_be_read_counts_once_its_permissions_are_right(
         assert file.current().operators == {"former"}
     path.chmod(0o600)
     assert not file.current().operators
+
+
+def test_a_change_is_not_lost_if_reading_the_file_fails_once(tmp_path: Path) -> None:
+    path = tmp_path / "login.toml"
+    text = 'issuer = "https://login.example.org"\nclient-id = "prism"\n'
+    path.write_text(text + 'operators = ["former"]\n')
+    file = LoginConfigFile(path)
+    path.write_text(text)
+    with patch.object(Path, "open", side_effect=OSError(24, "Too many open files")):
+        assert file.current().operators == {"former"}
+    assert not file.current().operators
