@@ -1,4 +1,4 @@
-"""The data directory: locked by one process, and readable only by its owner."""
+"""The data directory: locked by one process, and created with access only for its owner."""
 
 import errno
 import os

@@ -93,8 +93,14 @@ class SnapshotStore:
 
         Raises:
             OutOfOrderError, CorruptStoreError: As `IncomingSnapshot.finish`.
+            OSError: The file cannot be flushed or renamed.
         """
-        incoming.finish()
+        try:
+            incoming.finish()
+        except (CorruptStoreError, OSError):
+            # It cannot be resumed, and a caller that was cancelled does not see the error.
+            self.discard(incoming)
+            raise
         with self._lock:
             if self._incoming is incoming:
                 self._incoming = None

@@ -241,6 +241,8 @@ class Transport:
         self._links: dict[MemberId, tuple[PeerLink, asyncio.Task[None]]] = {}
         self._tasks: asyncio.TaskGroup | None = None
         self._members: dict[MemberId, Member] = {}
+        #: Whether the configuration lists this member.
+        self._is_member = False
         #: Peers that have a stream to this member. They may be missing from this member's
         #: configuration, if that is outdated. They still need replies, because only they can
         #: bring this member up to date.
@@ -262,6 +264,7 @@ class Transport:
     def update(self, configuration: Configuration) -> None:
         """Open streams to new members, and close the streams to removed members."""
         self._members = {m.id: m for m in configuration.members if m.id != self._me.id}
+        self._is_member = any(m.id == self._me.id for m in configuration.members)
         self._update_links()
 
     def peer_connected(self, member: Member) -> None:
@@ -286,7 +289,11 @@ class Transport:
         """Open and close links, so that there is one to each member and each incoming peer."""
         if self._tasks is None:
             return
+        # A new member first receives configurations from before it joined. The leader may have had
+        # another address then, so the address in its hello counts.
         wanted = self._incoming | self._members
+        if not self._is_member:
+            wanted |= self._incoming
         wanted.pop(self._me.id, None)
         for member_id, (link, task) in list(self._links.items()):
             member = wanted.get(member_id)

@@ -229,3 +229,20 @@ async def test_pause_before_a_reconnect_is_short_again_after_each_connection() -
         await link.run()
     assert pauses_s[4] >= 0.8
     assert pauses_s[5] < 0.2
+
+
+async def test_new_member_answers_a_leader_whose_address_in_the_old_log_is_outdated(
+    harness: Harness,
+) -> None:
+    """Without the answers, the leader would never send the entry with its new address."""
+    harness.transport.update(Configuration())
+    harness.transport.peer_connected(Member(2, "n2", str(harness.peer.address), ""))
+    await harness.until_connected()
+    outdated = Member(2, "n2", "127.0.0.1:2", "")
+    harness.transport.update(Configuration((2,), members=(outdated,)))
+    assert harness.transport.is_connected(2)
+    harness.transport.send([HeartbeatReply(1, 2, 3)])
+    await until(lambda: harness.peer.received == [HeartbeatReply(1, 2, 3)])
+    # For a member that the configuration lists, the addresses in the configuration count.
+    harness.transport.update(Configuration((1, 2), members=(ME, outdated)))
+    assert not harness.transport.is_connected(2)
