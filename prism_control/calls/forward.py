@@ -64,7 +64,9 @@ NOT_PROPOSED: Final = frozenset(
     {"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS", "CREATE_RATE_EXCEEDED"}
 )
 #: Errors that mean: the object of a delete does not exist.
-_MISSING: Final = frozenset({NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND"})
+_MISSING: Final = frozenset(
+    {NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND", "SNAPSHOT_NOT_FOUND"}
+)
 #: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.
 _CONNECTION_LOST: Final = frozenset({"UNAVAILABLE", "CANCELLED"})
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is
@@ -131,9 +133,11 @@ def _return_or_raise(outcome: Response | PrismError) -> Response:
 def accept_missing(outcome: Any) -> Any:
     """Treat NOT_FOUND as success after an earlier attempt of a delete that may have succeeded.
 
-    Pass this as `resolve_retry` to `Forwarder.call`, if the response has no fields.
+    Pass this as `resolve_retry` to `Forwarder.call`. The response is then empty.
     """
-    if isinstance(outcome, PrismError) and outcome.reason not in _MISSING:
+    if not isinstance(outcome, PrismError):
+        return outcome
+    if outcome.reason not in _MISSING:
         raise outcome
     return b""
 

@@ -14,6 +14,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     NotServedError,
+    PrismError,
     WrongStateError,
 )
 from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
@@ -84,10 +85,18 @@ def create_command(
     name = name or names.generate_name()
     project = current_project()
     known = {} if known is None else known
-    if fingerprint not in known:
-        known[fingerprint] = _complete_spec(spec, request, project, machine)
+    try:
+        if fingerprint not in known:
+            known[fingerprint] = _complete_spec(spec, request, project, machine)
+        spec = known[fingerprint]
+    except PrismError:
+        # A repeated request gets its first answer, even if its neighbour or node is gone by now.
+        first = None if machine is None else machine.answer_to(request.request_id, project)
+        if not isinstance(first, Ok):
+            raise
+        spec = first.sandbox.spec
     command = commands.CreateSandbox(
-        request.request_id, fingerprint, sandbox_id, name, known[fingerprint], project
+        request.request_id, fingerprint, sandbox_id, name, spec, project
     )
     return command, size + COMMAND_BYTES
 

@@ -395,7 +395,8 @@ class SandboxServicer(DataPath):
                     yield sandbox_pb2.WatchSandboxesResponse(
                         revision=revision, sandboxes=[measured]
                     )
-            elif not events:
+            # The state may have changed during the wait for the rate limit.
+            elif not events and self._api.machine().revision <= revision:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(min(progress_at, usage_at)):
                         await self._api.changed.wait_batched()

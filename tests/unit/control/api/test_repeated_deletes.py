@@ -10,6 +10,7 @@ from prism.image.v1.image_pb2 import DeleteImageRequest
 from prism.node.v1.node_group_pb2 import DeleteNodeGroupRequest
 from prism.node.v1.node_pb2 import DeleteNodeRequest
 from prism.recording.v1.recording_pb2 import DeleteRecordingRequest
+from prism.snapshot.v1.snapshot_pb2 import DeleteSnapshotRequest
 
 from prism_contract.errors import NotFoundError, OutcomeUnknownError
 from prism_control.api.histories import HistoryServicer
@@ -17,6 +18,7 @@ from prism_control.api.images.service import ImageServicer
 from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.recordings import RecordingServicer
+from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.calls.context import ApiContext
 from prism_control.state.archive_commands import RemoveHistories
 from tests.rigs.leader import CALL, Leader
@@ -33,6 +35,9 @@ DELETES: dict[str, Delete] = {
     ),
     "recording": lambda api: RecordingServicer(api).DeleteRecording(
         DeleteRecordingRequest(name="x"), CALL
+    ),
+    "snapshot": lambda api: SnapshotServicer(api, Mock(), Mock()).DeleteSnapshot(
+        DeleteSnapshotRequest(name="x"), CALL
     ),
 }
 

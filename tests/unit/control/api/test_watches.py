@@ -58,6 +58,25 @@ async def test_watch_of_a_sandbox_sends_its_usage_and_each_change_at_once() -> N
     assert changed.state == pb.SANDBOX_STATE_STOPPED
 
 
+async def test_a_watch_sends_a_change_that_happens_while_it_waits_for_its_rate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leader = Leader()
+    leader.create_in_state(SandboxState.READY)
+    changes = [ObservedState.STOPPED]
+
+    async def spend(_rates: WatchRates, _project: str | None, _messages: int) -> None:
+        if changes:
+            leader.report(changes.pop())
+
+    monkeypatch.setattr(WatchRates, "spend", spend)
+    watch: Any = leader.sandboxes.WatchSandboxes(pb.WatchSandboxesRequest(), CALL)
+    await anext(watch)
+    async with asyncio.timeout(5):
+        (changed,) = pb.WatchSandboxesResponse.FromString(await anext(watch)).sandboxes
+    assert changed.state == pb.SANDBOX_STATE_STOPPED
+
+
 async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_question() -> None:
     def status(revision: int, seconds: int) -> cluster_pb2.Cluster:
         peers = [{"id": "2", "last_contact_time": {"seconds": seconds}}]

@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_contract.errors import (
     DeadlineError,
     NodeUnreachableError,
+    NotFoundError,
     OutcomeUnknownError,
     QueueFullError,
     SandboxGoneError,
@@ -49,6 +50,19 @@ async def test_a_sandbox_that_never_started_or_is_being_deleted_gives_up_its_nam
             leader.report(ObservedState.DELETED)
     leader.run(command)
     assert leader.sandbox("name-s1").id == holder
+
+
+async def test_a_repeated_create_finds_its_sandbox_after_the_neighbour_is_gone() -> None:
+    leader = Leader()
+    leader.create_in_state(SandboxState.READY)
+    request = pb.CreateSandboxRequest(request_id="first", near="name-s1")
+    first = await leader.sandboxes.CreateSandbox(request, CALL)
+    await leader.sandboxes.DeleteSandbox(pb.DeleteSandboxRequest(sandbox="s1"), CALL)
+    leader.report(ObservedState.DELETED)
+    assert await leader.sandboxes.CreateSandbox(request, CALL) == first
+    request.request_id = "second"
+    with pytest.raises(NotFoundError, match="near"):
+        await leader.sandboxes.CreateSandbox(request, CALL)
 
 
 async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_message() -> None:
