@@ -13,7 +13,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStat
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import generate_id, shorten, validate_name
-from prism_contract.regions import ANY, validate_patterns
+from prism_contract.regions import ANY, HERE, validate_patterns
 from prism_control.api.projects.usage import list_usage
 from prism_control.calls import validation
 from prism_control.calls.context import (
@@ -259,7 +259,13 @@ def _parse_weight(weight: int) -> int:
 def _parse_regions(patterns: str) -> str | None:
     if not patterns:
         return None
-    return "" if ANY in validate_patterns(patterns, "regions").split(",") else patterns
+    names = validate_patterns(patterns, "regions").split(",")
+    if HERE in names:
+        raise InvalidArgumentError(
+            f"regions: no region is called {HERE!r}: use a name from `prismctl region ls`",
+            field="regions",
+        )
+    return "" if ANY in names else patterns
 
 
 def _parse_history_ms(request: pb.CreateProjectRequest | pb.UpdateProjectRequest) -> int | None:
