@@ -64,7 +64,7 @@ class ClusterFormation:
         self.waiting_for = ""
 
     def cluster_started(self, cluster_id: str, configuration: Callable[[], Configuration]) -> None:
-        """Tell peers from now on that this member belongs to a cluster."""
+        """Tell peers from now on the current configuration of this member's cluster."""
         self._cluster_id = cluster_id
         self._configuration = configuration
 
@@ -74,11 +74,15 @@ class ClusterFormation:
         A member of a cluster calls this for `prismctl control-node add`. If this node is waiting to
         join, it then sends its Join requests to that member too.
         """
-        if request.cluster_id and not self._cluster_id:
+        cluster_id = self._cluster_id
+        if not cluster_id and (identity := self._store.identity) is not None:
+            # A member that still loads its state must not look like a new one.
+            cluster_id = identity.cluster_id
+        if request.cluster_id and not cluster_id:
             self._inviter = [request.member.raft_address]
         return raft_pb2.DiscoverResponse(
             member=wire.encode_member(self._me),
-            cluster_id=self._cluster_id,
+            cluster_id=cluster_id,
             bootstrap_expect=self._expected,
             configuration=wire.encode_configuration(self._configuration()),
             command_version=commands.VERSION,
@@ -178,6 +182,9 @@ class ClusterFormation:
     async def _try_to_form(self, pool: channels.ChannelPool) -> bool:
         """Ask all peers once and take the next step; return whether the cluster is formed."""
         peers = await self._discover_peers(pool)
+        if self._store.formation is not None:
+            # A peer that still loads its state cannot tell whether this node is a member.
+            peers = [peer for peer in peers if peer.configuration.members or not peer.cluster_id]
         decision = formation.decide(self._me, self._expected, peers, self._accepted())
         match decision:
             case formation.Start():

@@ -102,3 +102,18 @@ async def test_a_node_says_why_it_waits(nodes: list[Node]) -> None:
         forming = group.create_task(nodes[0].formation.form_cluster())
         await until(lambda: "it is 3 here, but not on n2" in nodes[0].formation.waiting_for)
         forming.cancel()
+
+
+async def test_a_node_with_a_new_disk_proposes_nothing_while_its_peers_load_their_state(
+    nodes: list[Node],
+) -> None:
+    """After a proposal, it could never join the cluster of its peers."""
+    old = configuration(replace(nodes[0].member, id=9), nodes[1].member, nodes[2].member)
+    for node in nodes[1:]:
+        node.store.bootstrap("cl-1", *bootstrap(old))
+        node.restart()
+    async with asyncio.TaskGroup() as group:
+        forming = group.create_task(nodes[0].formation.form_cluster())
+        await until(lambda: bool(nodes[0].formation.waiting_for))
+        forming.cancel()
+    assert nodes[0].store.formation is None
