@@ -142,16 +142,17 @@ def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
 
 
 def disks(machines: Mapping[str, Vitals], unknown: int) -> Iterator[Finding]:
-    """Name the fullest disk, and the one that will be full first. `unknown` counts other nodes."""
+    """Name the fullest disk, and the most urgent one that fills. `unknown` counts other nodes."""
     ratios = {name: it.disk_used_bytes / max(1, it.disk_bytes) for name, it in machines.items()}
     name = max(ratios, key=ratios.__getitem__)
     free = max(0, machines[name].disk_bytes - machines[name].disk_used_bytes)
     text = f"the fullest is on {name}: {ratios[name]:.0%} used, {free / GIB:.1f} GiB available"
     yield _finding("Disk", text, "PrismDiskAlmostFull", is_problem=ratios[name] > _DISK_RATIO_MAX)
     if filling := [(it.disk_full_in_s, name) for name, it in machines.items() if it.disk_full_in_s]:
-        left_s, name = min(filling)
+        soon = [it for it in filling if it[0] < _FULL_IN_S_MIN and ratios[it[1]] > 0.5]
+        left_s, name = min(soon or filling)
         text = f"at the rate of the last minutes, {name} is full in {format_time(left_s)}"
-        is_soon = left_s < _FULL_IN_S_MIN and ratios[name] > 0.5
+        is_soon = bool(soon)
         # A full disk hardly grows, because its node refuses data. Hours would be a false comfort.
         if is_soon or ratios[name] < _DISK_FULL_RATIO:
             yield _finding("Disk", text, "PrismDiskFillsUp", is_problem=is_soon)

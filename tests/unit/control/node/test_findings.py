@@ -120,3 +120,9 @@ async def test_a_new_leader_promises_nothing_and_callers_share_the_findings(
         assert ("all their replicas" in str(subject.findings())) == is_known
         assert subject.findings() is subject.findings()
         vars(monitor.Monitor)["_sample"](subject)
+
+
+def test_a_harmless_forecast_does_not_hide_a_disk_that_is_full_soon() -> None:
+    harmless = Vitals(disk_bytes=100, disk_used_bytes=10, disk_full_in_s=300)
+    filling = Vitals(disk_bytes=100, disk_used_bytes=80, disk_full_in_s=600)
+    assert "b is full in 10 minutes" in problems(findings.disks({"a": harmless, "b": filling}, 0))
