@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, MutableSet
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scaling.schedules import scheduled_minimum
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.placement import Uniform
-from prism_control.scheduler.views import NodeView, Shape, shape_of_stopped, view_of_group
+from prism_control.scheduler.views import NodeView, Shape, shape_of, shape_of_stopped, view_of_group
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_GROUP_CANNOT_GROW, SandboxState
 from prism_control.state.node_groups import (
@@ -21,6 +22,7 @@ from prism_control.state.node_groups import (
     NodeGroupRow,
 )
 from prism_control.state.nodes import NodeState, offers
+from prism_control.state.saving_handlers import can_be_saved
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 
@@ -32,6 +34,10 @@ _BOOT_WAIT_MS: Final = 90_000
 _MOVE_WAIT_MS: Final = 30_000
 #: Machines in these states count towards the maximum size of a group.
 _RUNNING: Final = (InstanceState.WANTED, InstanceState.LEAVING)
+#: Sandboxes in these states need room on another node if they must leave their own.
+_HAS_PROCESSES: Final = frozenset(
+    (SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY, SandboxState.PAUSED)
+)
 #: By the shape of saved sandboxes and the id of a node: since when the node has had room for them
 #: without receiving a move.
 Unmoved: TypeAlias = dict[tuple[Shape, str], int]
@@ -514,7 +520,7 @@ class Fleet:
         ]
         if max(missing) <= 0 or not groups:
             return
-        group = min(groups, key=lambda each: (each.price, each.name))
+        group = min(groups, key=lambda each: (bool(each.problem), each.price, each.name))
         parts = zip(missing, _to_amounts(group.capacity), strict=True)
         counts = (math.ceil(amount / size) for amount, size in parts if amount > 0 and size > 0)
         for _ in range(min(max(counts, default=0), group.nodes_max)):
@@ -528,6 +534,7 @@ class Fleet:
         least = {name: self.least(group) for name, group in self.groups.items()}
         active = dict(self._active())
         rows = [row for row in self._instances.values() if row.name in active]
+        scarce: set[Shape] = set()
         for row in sorted(rows, key=self._load):
             view = active[row.name]
             if row.name in self._starting or counts[row.group] <= least[row.group]:
@@ -536,10 +543,44 @@ class Fleet:
                 continue
             rest = free.minus(_free(view))
             held = _to_amounts(self._machine.allocated(view.row.id))
-            if rest.covers(held.plus(more)) and self._try_release(row):
+            if not rest.covers(held.plus(more)):
+                continue
+            if self._can_move_sandboxes(view, active.values(), scarce) and self._try_release(row):
                 free = rest.minus(held)
                 counts[row.group] -= 1
+                del active[row.name]
                 yield row
+
+    def _can_move_sandboxes(
+        self, source: NodeView, views: Collection[NodeView], scarce: MutableSet[Shape]
+    ) -> bool:
+        """Return whether other nodes can run the sandboxes that a leaving node would interrupt.
+
+        The sums of free resources do not show that: they ignore devices, labels and runtimes.
+
+        Args:
+            source: The node that would leave.
+            views: The nodes that stay so far.
+            scarce: Shapes for which this decision has found too little room. They are not tried
+                again, because each attempt visits all nodes. New ones are added.
+        """
+        specs = Counter(
+            row.spec
+            for row in self._machine.sandboxes_on(source.row.id)
+            if row.state in _HAS_PROCESSES
+            and (row.spec.reschedules or can_be_saved(row, source.row))
+        )
+        shapes = Counter[Shape]()
+        for spec, count in specs.items():
+            shapes[shape_of(spec)._replace(image="", image_name="")] += count
+        if not scarce.isdisjoint(shapes):
+            return False
+        for shape, count in shapes.items():
+            rooms = (_room(view, shape) for view in views if view is not source)
+            if not any(total >= count for total in itertools.accumulate(rooms)):
+                scarce.add(shape)
+                return False
+        return True
 
 
 def _room(view: NodeView, shape: Shape) -> int:

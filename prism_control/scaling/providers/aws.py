@@ -4,7 +4,7 @@ Options: `region`, `type` and `image` are needed; `subnet`, `security_group` (se
 and `spot=true`. `template` is the id of a launch template for everything else, such as disks; it
 may also have the type and the image. The image has the Debian package, and its settings.
 
-The hop limit alone does not keep sandboxes from the metadata: see `prism_control.scaling.clouds`.
+The hop limit alone does not keep sandboxes from the metadata: see `clouds.cloud_init`.
 """
 
 import hashlib
@@ -184,7 +184,7 @@ def main() -> None:
         raise SystemExit(
             f"boto3 is missing: install it with `pip --python {sys.executable} install boto3`"
         ) from None
-    # All attempts together must end before the cluster gives up.
+    # If EC2 is unreachable, all attempts together end before the cluster gives up.
     config = Config(
         connect_timeout=5, read_timeout=30, retries={"mode": "standard", "total_max_attempts": 6}
     )

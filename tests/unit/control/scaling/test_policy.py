@@ -466,3 +466,27 @@ def test_a_machine_that_will_be_stopped_cannot_be_uncordoned(state):
     fleet.run(ChangeInstances((InstanceChange(row.name, "cpu", state),)))
     assert isinstance(fleet.driver.run_one(c.CordonNode(row.name, False)), Refused)
     assert fleet.driver.machine.node(row.name).cordoned
+
+
+@pytest.mark.parametrize("has_label", [False, True])
+def test_a_node_leaves_only_if_another_one_can_run_the_sandboxes_that_would_move(has_label):
+    labels = (("pool", "special"),)
+    fleet = Fleet(group(labels=labels))
+    fleet.run(create("s", node_selector=labels, on_node_loss=OnNodeLoss.RESCHEDULE))
+    fleet.plan()
+    (row,) = fleet.driver.machine.instances()
+    fleet.run(register("own", name=row.name, capacity=SMALL, labels=labels))
+    assert "s" in fleet.placed()
+    fleet.run(register("other", capacity=LARGE, labels=labels if has_label else ()))
+    fleet.plan(1000)
+    fleet.plan(MINUTE)
+    assert fleet.states() == [LEAVING if has_label else WANTED]
+
+
+def test_a_replacement_comes_from_a_group_whose_machines_can_start():
+    fleet = Fleet(group("bad", price=1), group("good", price=2))
+    fleet.grow_for("s")
+    (old,) = fleet.driver.machine.instances()
+    ending = InstanceChange(old.name, "bad", ENDING)
+    fleet.run(ChangeInstances((ending,), problems=(("bad", "no machine has room"),)))
+    assert fleet.plan(1000) == {("good", WANTED): 1}
