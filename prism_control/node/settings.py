@@ -10,6 +10,7 @@ from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import validate_name
 from prism_contract.rpc import tls
+from prism_contract.tokens import split_token
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.data.histories.archiver import ArchiveDelays
@@ -176,6 +177,11 @@ def _read_operator_token(path: str) -> str:
         raise StartupError(
             f"--operator-token-file: {path} must have one line with at least {_SECRET_LENGTH_MIN} "
             "random characters"
+        )
+    if len(split_token(token)[0]) < _SECRET_LENGTH_MIN:
+        raise StartupError(
+            f"--operator-token-file: {path} ends with `_` and 32 hex digits, which count as a "
+            "public fingerprint and not as part of the secret: leave out the `_`"
         )
     return token
 

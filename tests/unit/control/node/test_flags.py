@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from prism_contract.addresses import Address
+from prism_contract.errors import StartupError
 from prism_control.main import command
 from prism_control.node.settings import make_settings
 from prism_daemon_base import settings
@@ -49,6 +50,18 @@ def test_flags_have_short_forms() -> None:
     assert made.metrics == Address("::1", 9420)
     assert made.join == ("a:4200", "b:1")
     assert made.advertise == "::1"
+
+
+def test_an_operator_token_whose_random_part_looks_like_a_fingerprint_is_refused(
+    tmp_path: Path,
+) -> None:
+    file = tmp_path / "token"
+    flags = command.make_context("prismd", [f"--operator-token-file={file}"]).params
+    file.write_text("prism_" + "ab" * 16)
+    with pytest.raises(StartupError, match="fingerprint"):
+        make_settings(flags, None)
+    file.write_text("ab" * 16)
+    assert make_settings(flags, None).operator_token == "ab" * 16
 
 
 def test_metrics_are_on_loopback_by_default() -> None:
