@@ -23,6 +23,7 @@ from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.regions.directory import (
     Directory,
     Summary,
+    encode_regions,
     own_authority,
     proof,
     read_directory,
@@ -74,6 +75,7 @@ class RegionContact:
             since.
         request: The next request, with the versions that this region has.
         regions_version: The version of the rows of regions that it has sent last.
+        sent_change_ms: The change time of the last row of this region that was sent to it.
     """
 
     seen_ms: int = 0
@@ -83,6 +85,7 @@ class RegionContact:
     encoded_summary: bytes = b""
     request: pb.ExchangeRegionRequest = field(default_factory=pb.ExchangeRegionRequest)
     regions_version: bytes = b""
+    sent_change_ms: int = 0
 
 
 class RegionExchange:
@@ -184,7 +187,26 @@ class RegionExchange:
         access = self._machine().region_access(row.cluster_id)
         if access is not None and self._now_ms() - access.confirm_ms > _CONFIRM_MS:
             await self._propose(replace(access, confirm_ms=self._now_ms()))
+        if answer.regions_version == contact.regions_version != regions_version(self._machine()):
+            # Its rows were merged here, so the difference is a row that it lacks.
+            await self._send_own_row(contact, address)
         return _PAUSE_MIN_S + answer.ByteSize() / _BYTES_PER_S_MAX
+
+    async def _send_own_row(self, contact: RegionContact, address: str) -> None:
+        """Send this region's row once. The other region cannot poll it from an old address."""
+        own = self._machine().region_of(self._cluster_id)
+        if own is None or own.change_ms == contact.sent_change_ms:
+            return
+        request = pb.ExchangeRegionRequest(
+            regions=encode_regions((own,)),
+            directory_version=contact.request.directory_version,
+            summary_version=contact.request.summary_version,
+        )
+        try:
+            await exchange(self._peers.get(address), request, proof(self._machine(), self._cipher))
+            contact.sent_change_ms = own.change_ms
+        except PrismError as error:  # the next poll repeats it
+            logger.warning("%s has not stored the addresses of this region: %s", address, error)
 
     async def accept(self, answer: pb.ExchangeRegionResponse, cluster_id: str = "") -> None:
         """Store the data that another region has sent.

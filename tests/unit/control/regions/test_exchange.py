@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import ssl
 from collections.abc import Callable
 from unittest.mock import AsyncMock, Mock
 
@@ -31,6 +32,7 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.specs import ResourceAmounts
 from prism_control.state.tokens import RemoveToken, TokenRow
+from prism_daemon_base.certificates import create_cluster_authority
 from tests.rigs.leader import Leader
 from tests.rigs.rpc_servers import serving
 from tests.rigs.state_builders import Driver, create, register, spec
@@ -84,6 +86,15 @@ async def test_tokens_of_a_silent_region_are_refused_after_an_hour():
 def test_wrong_rows_of_another_region_are_refused(change):
     with pytest.raises(InvalidArgumentError):
         read_regions(encode_regions([replace(WEST, **change)]))
+
+
+def test_an_authority_that_openssl_cannot_read_is_refused() -> None:
+    good = replace(WEST, authority=create_cluster_authority(1).certificate_pem())
+    assert read_regions(encode_regions([good])) == (good,)
+    damaged = ssl.PEM_cert_to_DER_cert(good.authority.decode()).replace(b"Prism", b"\xffrism")
+    bad = replace(WEST, authority=ssl.DER_cert_to_PEM_cert(damaged).encode())
+    with pytest.raises(InvalidArgumentError, match="has no authority"):
+        read_regions(encode_regions([bad]))
 
 
 def with_token(**change) -> bytes:
@@ -166,3 +177,19 @@ def test_a_region_tells_the_others_what_it_has_revoked():
     assert read_directory(own.directory().content).revoked == ()
     driver.run(RemoveToken(TOKEN.id))
     assert read_directory(own.directory().content).revoked == (TOKEN.id,)
+
+
+async def test_a_region_tells_its_new_address_to_those_that_poll_the_old_one(monkeypatch):
+    monkeypatch.setattr("prism_control.regions.exchange._PAUSE_MIN_S", 0)
+    there = Leader()
+    own = OwnRegion(there.api.machine, lambda: "cl-w")
+    servicer = RegionServicer(there.api, own, lambda: "cl-w", lambda: None, ChannelPool())
+    leader = Leader()
+    add = region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
+    async with serving(add, servicer) as server:
+        rows = PutRegions(
+            (replace(EAST, api=("127.0.0.1:3",)), replace(WEST, api=(str(server.address),)))
+        )
+        there.run(rows)
+        leader.run(rows, new_secret(SecretCipher())[0])
+        await run_until(leader, lambda _: there.machine.region("east").api == EAST.api)
