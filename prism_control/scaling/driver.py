@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from prism_contract.errors import PrismError
 from prism_control.scaling.policy import Scaler
-from prism_control.scaling.provider import Providers
+from prism_control.scaling.provider import ExistingMachines, Providers
 from prism_control.scheduler.explanations import Outlook
 from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.views import Shape
@@ -167,13 +167,25 @@ class NodeGroups:
                     await self._change(ChangeInstances(problems=((name, problem or ""),)))
                 if problem:
                     logger.warning("a node group has a problem: %s: %s", name, problem)
-                    # A provider that works must still be asked which machines it will reclaim.
                     is_failing = name in self._failing
-                    await asyncio.sleep(backoff_s if is_failing else min(backoff_s, _LIST_S_MAX))
+                    pause_s = backoff_s if is_failing else min(backoff_s, _LIST_S_MAX)
+                    await self._back_off(group, pause_s)
                 backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX) if problem else _BACKOFF_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_PLAN_S):
                     await self._planned.wait(name)
+
+    async def _back_off(self, group: NodeGroupRow, pause_s: float) -> None:
+        """Start and stop no machines for a time, but keep asking which ones will be reclaimed.
+
+        A cloud that cannot start machines for lack of capacity is likely to reclaim others.
+        """
+        while pause_s > _LIST_S_MAX:
+            await asyncio.sleep(_LIST_S_MAX)
+            pause_s -= _LIST_S_MAX
+            with contextlib.suppress(PrismError, OSError):  # the group has a problem already
+                await self._mark_ending(group, await self._providers.existing(group))
+        await asyncio.sleep(pause_s)
 
     def _must_act(self, group: NodeGroupRow) -> bool:
         """Whether a machine has to be started or stopped, as far as the state knows."""
@@ -213,6 +225,19 @@ class NodeGroups:
                         "node %s is taken away with %s", node.name, only_copy_of(only_copies)
                     )
 
+    async def _mark_ending(self, group: NodeGroupRow, existing: ExistingMachines) -> None:
+        """Commit which machines of a group the provider has announced to reclaim."""
+        ending = [
+            InstanceChange(name, group.name, InstanceState.ENDING, "its provider will take it away")
+            for name in sorted(existing.ending)
+            if (row := self._machine().instance(name)) is not None
+            and row.group == group.name
+            and row.state not in (InstanceState.ENDING, InstanceState.STOPPING)
+        ]
+        if ending:
+            await self._change(ChangeInstances(tuple(ending)))
+            self._warn_of_data_loss(each.name for each in ending)
+
     async def _reconcile(self, group: NodeGroupRow, *, is_removed: bool = False) -> str | None:
         """Start and stop machines once, and return why one cannot start."""
         existing = await self._providers.existing(group)
@@ -223,14 +248,8 @@ class NodeGroups:
         if is_removed:
             rows = {}
         wanted = {name for name, row in rows.items() if row.state is not InstanceState.STOPPING}
-        ending = [
-            InstanceChange(name, group.name, InstanceState.ENDING, "its provider will take it away")
-            for name in sorted(wanted & existing.ending)
-            if rows[name].state is not InstanceState.ENDING
-        ]
-        if ending:
-            await self._change(ChangeInstances(tuple(ending)))
-            self._warn_of_data_loss(each.name for each in ending)
+        if not is_removed:
+            await self._mark_ending(group, existing)
         alive = {node.name: node for node in machine.nodes() if node.state is not NodeState.LOST}
         # A node that has registered, but is now silent and not listed, was reclaimed. It does not
         # come back.

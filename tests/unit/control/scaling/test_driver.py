@@ -167,3 +167,33 @@ async def test_a_start_that_fails_does_not_keep_other_machines_from_stopping() -
         await reported.wait()
         running.cancel()
     assert providers.stop.await_args.args[1] == {OTHER}
+
+
+async def test_a_reclaim_is_noticed_while_starts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(driver, "_BACKOFF_S", 3600)
+    monkeypatch.setattr(driver, "_LIST_S_MAX", 0.001)
+    state = with_group()
+    state.run(ChangeInstances((InstanceChange(OTHER, "cpu", InstanceState.WANTED),)))
+    running_machine = ExistingMachines(frozenset({NAME}), frozenset(), frozenset(), "")
+    providers = AsyncMock(cost_max=0)
+    providers.existing.return_value = running_machine
+
+    def start(*_: object) -> None:
+        providers.existing.return_value = running_machine._replace(ending=frozenset({NAME}))
+        raise ProviderError("no spot capacity")
+
+    providers.start.side_effect = start
+    noticed = asyncio.Event()
+
+    async def submit(command: ChangeInstances, _: int) -> None:
+        if any(each.state is InstanceState.ENDING for each in command.changes):
+            noticed.set()
+
+    groups = NodeGroups(
+        lambda: state.machine, tuple, AsyncMock(side_effect=submit), lambda: state.now_ms, providers
+    )
+    async with asyncio.timeout(5), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(groups.run())
+        await noticed.wait()
+        running.cancel()
+    providers.start.assert_awaited_once()
