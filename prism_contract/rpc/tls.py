@@ -370,6 +370,15 @@ def _subjects(authorities: bytes) -> set[str]:
     return {repr(each["subject"]) for each in certificates}
 
 
+def can_load(authorities: bytes) -> bool:
+    """Return whether OpenSSL can read these certificates in PEM, as `trust_regions` requires."""
+    try:
+        _subjects(authorities)
+    except (ssl.SSLError, ValueError):
+        return False
+    return True
+
+
 def issuer_of(certificate: Mapping[str, Any]) -> str:
     """Return the name of the authority that has signed a certificate, for comparisons."""
     return repr(certificate.get("issuer"))

@@ -196,9 +196,11 @@ def read_regions(content: bytes) -> tuple[RegionRow, ...]:
 
 def _is_certificate(text: bytes) -> bool:
     try:
-        return x509.load_pem_x509_certificate(text).public_bytes(Encoding.PEM) == text
+        canonical = x509.load_pem_x509_certificate(text).public_bytes(Encoding.PEM)
     except (ValueError, x509.InvalidVersion):
         return False
+    # OpenSSL refuses some certificates that `x509` accepts, such as those with a malformed name.
+    return canonical == text and tls.can_load(text)
 
 
 def _decode(content: bytes, kind: type[T]) -> T:
