@@ -38,7 +38,8 @@ _UPDATE_S: Final = 1.0
 class MachineTokens:
     """Creates the tokens at each start, and keeps the operator's file up to date.
 
-    The operator's token stays the same, unless it was revoked, or the authority was replaced.
+    The operator's token stays the same, unless it was revoked, or the authority was replaced while
+    this control node was stopped.
 
     Args:
         settings: The control node's command-line settings.

@@ -229,7 +229,8 @@ def _describe(action: str, reason: str, count: int) -> str:
 def count_instances(tables: Tables) -> dict[str, InstanceCounts]:
     """Return the numbers of nodes of each group."""
     by_group = {name: [0, 0, 0] for name in tables.node_groups}
-    for row in tables.instances.values():
+    # Copy the rows, because the thread of the metrics server calls this too.
+    for row in list(tables.instances.values()):
         is_wanted = row.state is InstanceState.WANTED
         by_group[row.group][(row.name not in tables.node_names) if is_wanted else 2] += 1
     return {name: InstanceCounts(*counts) for name, counts in by_group.items()}
