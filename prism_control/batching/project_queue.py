@@ -4,6 +4,7 @@ So a project cannot get a larger share by opening more connections. The algorith
 queuing (Goyal, Vin and Cheng 1996): a project's virtual time advances by the cost of its removed
 items, divided by its weight, and the project with the earliest time is next. A project whose first
 item arrives begins at the current virtual time, so it is served before the rest of a long queue.
+If its earlier items have ended at a later time, it begins there.
 """
 
 from __future__ import annotations
@@ -45,6 +46,9 @@ class ProjectQueue(Generic[T]):
         self._turns: list[_Project[T]] = []
         #: The time of the project that was served last.
         self._time = 0.0
+        #: The times of the projects that have left since the queue was last empty. Without them,
+        #: projects that send one item at a time would always be first.
+        self._finish_times: dict[str, float] = {}
         self._length = 0
 
     def __len__(self) -> int:
@@ -67,7 +71,10 @@ class ProjectQueue(Generic[T]):
             return
         state = self._projects.get(project)
         if state is None:
-            state = self._projects[project] = _Project(project, self._time)
+            if not self._projects:
+                self._finish_times.clear()
+            start = max(self._time, self._finish_times.pop(project, 0.0))
+            state = self._projects[project] = _Project(project, start)
             heapq.heappush(self._turns, state)
         state.items.push(client, items)
         self._length += len(items)
@@ -100,6 +107,7 @@ class ProjectQueue(Generic[T]):
             else:
                 heapq.heappop(self._turns)
                 del self._projects[project.name]
+                self._finish_times[project.name] = project.time
         for project in held_back:
             heapq.heappush(self._turns, project)
         return popped

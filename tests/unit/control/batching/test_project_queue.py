@@ -81,3 +81,26 @@ def test_nothing_is_lost_and_each_client_keeps_its_order(steps) -> None:
     for project, client in {item[:2] for item in taken}:
         numbers = [item[2] for item in taken if item[:2] == (project, client)]
         assert numbers == sorted(numbers)
+
+
+def test_projects_that_send_one_item_at_a_time_do_not_starve_a_long_queue() -> None:
+    waiting = queue()
+    waiting.push("long", "c", [("long", 256)] * 100)
+    for project in "ab":
+        waiting.push(project, "c", [(project, 256)])
+    taken = Counter[str]()
+    for _ in range(90):
+        (project,) = waiting.pop(1)
+        taken[project] += 1
+        if project != "long":
+            waiting.push(project, "c", [(project, 256)])
+    assert taken == {"long": 30, "a": 30, "b": 30}
+
+
+def test_a_project_has_no_debt_after_the_queue_was_empty() -> None:
+    waiting = queue()
+    waiting.push("early", "c", [("e", 100_000)])
+    drain(waiting)
+    waiting.push("long", "c", [("l", 256)] * 100)
+    waiting.push("early", "c", [("e", 256)])
+    assert "e" in drain(waiting, 1)[:2]
