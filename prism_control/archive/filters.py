@@ -78,6 +78,11 @@ def parse_field(name: str, parameters: Parameters, argument: str) -> Field:
     return _FIELDS[name]
 
 
+def fixed_fields_in(text: str) -> set[str]:
+    """Return the fields that a valid filter names, apart from scores, metadata and labels."""
+    return _FIELDS.keys() & _TOKEN.findall(text)
+
+
 def parse_order(text: str, argument: str) -> tuple[str, str]:
     """Return the name of the field in an order, and ASC or DESC."""
     name, *rest = text.split() or [""]

@@ -41,7 +41,7 @@ _STATISTICS: Final = {
     "noticed_recoveries": "count_if(is_noticed)",
 }  # fmt: skip
 _AGGREGATES: Final = ", ".join(f"{sql} AS {name}" for name, sql in _STATISTICS.items())
-#: Finds the fields in a request whose values come from nodes.
+#: Matches the names of the fields whose values come from nodes.
 _FROM_STEPS: Final = re.compile(
     r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault|noticed_"
 )
@@ -110,7 +110,8 @@ class Search:
 
     def _warning(self, request: _Selection, field: str) -> str:
         """Return a warning if a request uses numbers that some episodes may lack."""
-        if not _FROM_STEPS.search(f"{request.filter} {field}"):
+        fields = filters.fixed_fields_in(f"{request.filter} {field}")
+        if not any(map(_FROM_STEPS.search, fields)):
             return ""
         table = self._with_labels(request.label_selector)
         ((count, why),) = self._run(

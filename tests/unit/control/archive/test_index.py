@@ -259,3 +259,10 @@ def test_numbers_in_metadata_are_sorted_as_numbers(
     assert [it.name for it in pb.SummarizeHistoriesResponse.FromString(response).groups] == [
         *expected
     ]
+
+
+@pytest.mark.parametrize("text", ['metadata.task != "last_digit"', "NOT scores.size_bytes:*"])
+def test_a_key_or_value_that_resembles_a_usage_field_causes_no_warning(
+    database: Database, text: str
+) -> None:
+    assert not ask(database, "page", pb.ListHistoriesRequest(page_size=1, filter=text)).warning
