@@ -89,7 +89,7 @@ def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Pa
     (tmp_path / "disk/0/upper").mkdir(parents=True)
     disk = os.open(tmp_path / "disk", os.O_RDONLY)
     try:
-        fill(NewDisk(disk), files, lambda _: b"")
+        fill(NewDisk(disk), files, lambda _: b"", lambda: None)
     finally:
         os.close(disk)
     assert os.listdir(outside) == []
