@@ -309,7 +309,8 @@ class AsyncHistories:
         """
         # A retry needs the id: after the removal, the name can mean an older history.
         if not is_id(check_text("sandbox", sandbox), "sb"):
-            sandbox = (await self.get(sandbox)).sandbox_id
+            region, slash, _ = sandbox.rpartition("/")  # an old id does not name its region
+            sandbox = region + slash + (await self.get(sandbox)).sandbox_id
         request = pb.DeleteHistoryRequest(sandbox=sandbox)
         await self._connection.call(lambda stubs: stubs.histories.DeleteHistory, request)
 

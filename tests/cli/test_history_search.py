@@ -172,3 +172,13 @@ def test_a_history_is_removed_by_its_id_so_that_a_retry_spares_older_ones(
     with Prism(fake.address) as prism:
         prism.histories.delete("web")
     assert [it.sandbox for it in fake.requests("DeleteHistory")] == ["sb-web", "sb-web"]
+
+
+def test_the_removal_of_a_history_keeps_the_region_because_an_old_id_lacks_it(
+    fake: FakePrism,
+) -> None:
+    fake.answers["DeleteHistory"] = empty_pb2.Empty()
+    with Prism(fake.address) as prism:
+        prism.histories.delete("west/web")
+    [request] = fake.requests("DeleteHistory")
+    assert request.sandbox.startswith("west/sb-")
