@@ -56,14 +56,16 @@ class Resources:
         psutil.cpu_percent(interval=None)
 
     def allocated(self) -> node_pb2.ResourceAmounts:
-        """Return the resources that are reserved for all live sandboxes."""
+        """Return the resources that are reserved for sandboxes. A stopped one has only its disk."""
         amounts = node_pb2.ResourceAmounts()
-        for _, spec in self._sandboxes.live():
+        for sandbox, spec in self._sandboxes.live():
+            amounts.disk_bytes += spec.limits.disk_bytes or limits.DISK_BYTES_DEFAULT
+            if sandbox.phase is Phase.STOPPED:
+                continue
             amounts.cpu_millicores += spec.limits.reserved_cpu_millicores
             amounts.memory_bytes += spec.limits.reserved_memory_bytes + overhead_bytes(
                 spec.runtime, spec.privileged
             )
-            amounts.disk_bytes += spec.limits.disk_bytes or limits.DISK_BYTES_DEFAULT
             amounts.slots += 1
             for kind, count in spec.devices.items():
                 amounts.devices[kind] += count
@@ -76,7 +78,7 @@ class Resources:
             cpu_millicores=int(psutil.cpu_percent(interval=None) * 10 * cores()),
             memory_bytes=memory.total - memory.available,
             disk_bytes=psutil.disk_usage(str(self._data_dir)).used,
-            slots=len(self._sandboxes.live()),
+            slots=sum(each.phase is not Phase.STOPPED for each, _ in self._sandboxes.live()),
         )
 
     def load(self, vitals: agent_pb2.Vitals | None) -> agent_pb2.Heartbeat:

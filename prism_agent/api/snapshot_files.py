@@ -190,7 +190,9 @@ def _list_changes(
         size = 0
         top = path.rstrip(b"/")
         if required:
-            _limit_outside(comparison, top, [it.encode().rstrip(b"/") for it in required])
+            _limit_outside(
+                comparison, top, [_normalize(it.encode()).rstrip(b"/") for it in required]
+            )
         for difference in comparison.below(path, with_touched=with_times):
             full_path = top + b"/" + difference.path if difference.path else path
             response.changes.append(_change(full_path, difference))
@@ -297,8 +299,11 @@ def _validate_path(path: bytes) -> bytes:
 
 
 def _absolute(state: FileState, path: bytes) -> bytes:
-    full_path = os.path.join(b"/", os.fsencode(state.image.config.working_directory), path)
-    return b"/" + b"/".join(name for name in full_path.split(b"/") if name not in (b"", b"."))
+    return _normalize(os.path.join(os.fsencode(state.image.config.working_directory), path))
+
+
+def _normalize(path: bytes) -> bytes:
+    return b"/" + b"/".join(name for name in path.split(b"/") if name not in (b"", b"."))
 
 
 def _text(path: bytes) -> str:

@@ -269,6 +269,7 @@ class SandboxAccess:
         self._check_room(LISTENERS, sandbox_id, lambda each: len(each.connections.listeners))
         with contextlib.closing(Listener(handle, port)) as listener:
             await self.histories.before_opening(sandbox_id)
+            self._find(sandbox_id, None)  # it may have been deleted during the wait
             if self.reconciler.sandboxes[sandbox_id].phase in (Phase.READY, Phase.STARTING):
                 await listener.open()
             yield listener

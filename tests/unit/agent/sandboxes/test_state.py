@@ -7,13 +7,16 @@ import threading
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
+from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.api.resources import Resources
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.fake import FakeRuntime
@@ -108,6 +111,23 @@ async def test_a_new_placement_inherits_nothing_from_an_unacknowledged_deletion(
         await node.wait_for_reports(1, READY)
         assert [each for _, each in node.sandboxes.access.live()] == [spec]
     assert read_journal(node.path)[0]["sb-1"].placed_epoch == 2
+
+
+async def test_a_stopped_sandbox_has_only_its_disk_allocated(tmp_path: Path) -> None:
+    reserved = sandbox_pb2.Limits(reserved_cpu_millicores=500, disk_bytes=4096)
+    spec = sandbox_pb2.SandboxSpec(limits=reserved).SerializeToString()
+    wanted = WantedSandbox("sb-1", 1, Desired.RUNNING, spec=spec, grace_s=0.0)
+    async with Node(tmp_path).running() as node:
+        access = node.sandboxes.access
+        resources = Resources("id", "name", tmp_path, Mock(), [], access, Mock(), None, Mock())
+        node.sandboxes.assign(1, [wanted], complete=False)
+        await node.wait_for_reports(1, READY)
+        assert resources.allocated().cpu_millicores == 500
+        assert resources.used().slots == 1
+        node.sandboxes.assign(1, [replace(wanted, desired=Desired.STOPPED)], complete=False)
+        await node.wait_for_reports(1, agent_pb2.OBSERVED_STATE_STOPPED)
+        assert resources.allocated() == node_pb2.ResourceAmounts(disk_bytes=4096)
+        assert resources.used().slots == 0
 
 
 async def test_a_directory_that_cannot_be_removed_does_not_stop_the_agent(tmp_path: Path) -> None:
