@@ -154,7 +154,12 @@ class AsyncFiles(HintsMixin):
             return await self._connection.call(method, request)
 
     async def list(self, path: str) -> list[FileInfo]:
-        """Return the entries of a directory, in order of their names; at most 10,000."""
+        """Return the entries of a directory, in order of their names.
+
+        Raises:
+            WrongStateError: There are over 10,000, or their names are too long for one response;
+                the reason is TOO_MANY_FILES.
+        """
         request = pb.ListFilesRequest(sandbox=self._sandbox, path=check_text("path", path))
         answer = await self._call(lambda stubs: stubs.sandboxes.ListFiles, request)
         return [FileInfo.from_proto(each) for each in answer.files]
@@ -177,7 +182,10 @@ class AsyncFiles(HintsMixin):
         return True
 
     async def make_directory(self, path: str, *, mode: int = 0o755) -> None:
-        """Create a directory with its parents. It is not an error if the directory exists."""
+        """Create a directory with its parents. It is not an error if the directory exists.
+
+        A `mode` of 0 means the default, 0755.
+        """
         request = pb.MakeDirectoryRequest(
             sandbox=self._sandbox, path=check_text("path", path), parents=True, mode=mode
         )

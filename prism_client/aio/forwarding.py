@@ -21,7 +21,12 @@ from prism_client.errors import ClientError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.addresses import Address
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NodeUnreachableError,
+    PrismError,
+    SandboxSavedError,
+)
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
 #: Bytes per message: small compared with the flow-control window, and large compared with the
@@ -230,7 +235,8 @@ class PortForwarder:
                 raise ClientError(f"the call to port {port} ended without a response")
             except grpc.aio.AioRpcError as rpc_error:
                 error = await self._connection.find_cause(rpc_error, link)
-                if link.direct and (link.refused(error) or error.reason == "NODE_UNREACHABLE"):
+                is_absent = error.reason in (NodeUnreachableError.reason, SandboxSavedError.reason)
+                if link.direct and (link.refused(error) or is_absent):
                     continue
                 attempts += 1
                 if (

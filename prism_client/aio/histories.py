@@ -20,7 +20,7 @@ from prism_client.enums import enum_name
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
 from prism_contract.limits import PAGE_SIZE_MAX
-from prism_contract.names import is_id
+from prism_contract.names import is_id, validate_name
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +79,10 @@ async def read_history(
     connection: Connection, sandbox: str, first: int, search: str
 ) -> "list[AsyncStep]":
     """Return the steps of a sandbox with an id or a name."""
-    request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
+    region, _, sandbox = check_text("sandbox", sandbox).rpartition("/")
+    if region:  # an old id does not name its region
+        connection = connection.in_region(validate_name(region, "region"))
+    request = pb.GetHistoryRequest(sandbox=sandbox)
     # Use the id from here on, because another sandbox can take the name between two pages.
     history = await connection.call(lambda stubs: stubs.histories.GetHistory, request)
     steps_request = pb.ListStepsRequest(

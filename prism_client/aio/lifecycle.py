@@ -8,9 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection, complete
-from prism_client.aio.images import (
-    new_request,
-)
+from prism_client.aio.images import new_request
 from prism_client.aio.options import (
     START_TIMEOUT_S,
     SandboxOptions,
@@ -28,7 +26,7 @@ from prism_client.aio.watching import (
 )
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, may_have_had_effect
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import AmbiguousError, NotFoundError, PrismError
 from prism_contract.names import validate_name
 
 #: Limit for deleting a sandbox whose creation failed or was cancelled.
@@ -119,8 +117,11 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
     if region:
         connection = connection.in_region(validate_name(region, "region"))
     request = pb.GetSandboxRequest(sandbox=name)
-    sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
     # The server also matches a prefix, but the SDK needs an exact match.
+    try:
+        sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    except AmbiguousError:
+        raise NotFoundError(f"no sandbox {name!r}; several names or ids begin with it") from None
     if name not in (sandbox.id, sandbox.name):
         raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
     # For a while after a deletion, the server still returns the sandbox.

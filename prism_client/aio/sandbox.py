@@ -447,7 +447,8 @@ class AsyncSandbox(HintsMixin):
         Args:
             port: Port in the sandbox.
             ttl: How long the URL is valid, in seconds or such as "12h": up to 30 days.
-            public: True makes the port public, and False makes it private again.
+            public: True makes the port public: its URL does not expire, and `ttl` is ignored.
+                False makes the port private again.
         """
         ttl_s = to_seconds("ttl", ttl)
         return await create_url(self._connection, self._sandbox, port, ttl_s, public)

@@ -327,7 +327,12 @@ class AsyncSnapshotFiles:
         return await _join(read, limit, path, "FILE_TOO_LARGE")
 
     async def list(self, path: str) -> list[FileInfo]:
-        """Return the entries of a directory, in order of their names; at most 10,000."""
+        """Return the entries of a directory, in order of their names.
+
+        Raises:
+            WrongStateError: There are over 10,000, or their names are too long for one response;
+                the reason is TOO_MANY_FILES.
+        """
         request = pb.ListSnapshotFilesRequest(snapshot=self._name, path=check_text("path", path))
         answer = await self._call(lambda stubs: stubs.snapshot_files.ListSnapshotFiles, request)
         return [FileInfo.from_proto(each) for each in answer.files]

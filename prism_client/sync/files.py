@@ -62,7 +62,12 @@ class Files(HintsMixin):
         run(self._async.write(path, data, mode=mode))
 
     def list(self, path: str) -> list[FileInfo]:
-        """Return the entries of a directory, in order of their names; at most 10,000."""
+        """Return the entries of a directory, in order of their names.
+
+        Raises:
+            WrongStateError: There are over 10,000, or their names are too long for one response;
+                the reason is TOO_MANY_FILES.
+        """
         return run(self._async.list(path))
 
     def stat(self, path: str) -> FileInfo:
@@ -74,7 +79,10 @@ class Files(HintsMixin):
         return run(self._async.exists(path))
 
     def make_directory(self, path: str, *, mode: int = 493) -> None:
-        """Create a directory with its parents. It is not an error if the directory exists."""
+        """Create a directory with its parents. It is not an error if the directory exists.
+
+        A `mode` of 0 means the default, 0755.
+        """
         run(self._async.make_directory(path, mode=mode))
 
     def move(self, source: str, target: str) -> None:

@@ -303,7 +303,8 @@ class Sandbox(HintsMixin):
         Args:
             port: Port in the sandbox.
             ttl: How long the URL is valid, in seconds or such as "12h": up to 30 days.
-            public: True makes the port public, and False makes it private again.
+            public: True makes the port public: its URL does not expire, and `ttl` is ignored.
+                False makes the port private again.
         """
         return run(self._async.url(port, ttl=ttl, public=public))
 

@@ -133,7 +133,12 @@ class SnapshotFiles:
         return run(self._async.read_bytes(path, limit=limit))
 
     def list(self, path: str) -> list[FileInfo]:
-        """Return the entries of a directory, in order of their names; at most 10,000."""
+        """Return the entries of a directory, in order of their names.
+
+        Raises:
+            WrongStateError: There are over 10,000, or their names are too long for one response;
+                the reason is TOO_MANY_FILES.
+        """
         return run(self._async.list(path))
 
     def stat(self, path: str) -> FileInfo:

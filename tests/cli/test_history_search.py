@@ -182,3 +182,9 @@ def test_the_removal_of_a_history_keeps_the_region_because_an_old_id_lacks_it(
         prism.histories.delete("west/web")
     [request] = fake.requests("DeleteHistory")
     assert request.sandbox.startswith("west/sb-")
+
+
+def test_the_region_in_the_name_of_a_history_selects_the_connection(fake: FakePrism) -> None:
+    with Prism(fake.address) as prism:
+        prism.history("west/web")
+    assert [it.sandbox for it in fake.requests("GetHistory")] == ["web"]

@@ -13,6 +13,8 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url, forward_port
 from prism_client.config import ClientConfig, load_config
 from prism_client.failures import node_unreachable
+from prism_contract.errors import SandboxSavedError
+from prism_contract.rpc.status import RemoteError, to_status
 from tests.rigs.fakes.prism import FakePrism
 
 
@@ -104,3 +106,17 @@ async def test_a_local_port_must_be_in_range() -> None:
     with pytest.raises(InvalidArgumentError, match="local_port"):
         async with forward_port(Mock(), pb.Sandbox(), 80, 70_000, 0):
             pass
+
+
+async def test_a_connection_is_repeated_if_its_node_has_just_saved_the_sandbox() -> None:
+    direct = Mock(refused=Mock(return_value=False))
+    broken = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, Mock(), Mock())
+    direct.stubs.sandboxes.ForwardPort().write.side_effect = broken
+    relayed = Mock(direct=None)
+    relayed.stubs.sandboxes.ForwardPort.return_value = call = AsyncMock()
+    call.__aiter__.return_value = [pb.ForwardPortResponse()]
+    connection = AsyncMock(config=ClientConfig(("a:1",)), discard_link=Mock())
+    connection.route.side_effect = [direct, relayed]
+    connection.find_cause.return_value = RemoteError(to_status(SandboxSavedError("saved")))
+    await PortForwarder(connection, pb.Sandbox()).connect(80)
+    call.write.assert_awaited_once()

@@ -489,3 +489,9 @@ async def test_a_request_wakes_a_sandbox_that_is_stopping_or_has_failed_to_resum
     await ensure_running(connection, record)
     await connection.close()
     assert fake.sandboxes["sb-web"].state == READY
+
+
+def test_a_name_that_only_begins_several_other_names_is_not_found(fake: FakePrism) -> None:
+    fake.fail("GetSandbox", errors.AmbiguousError("'web' is the prefix of more than one sandbox"))
+    with Prism(fake.address) as prism, pytest.raises(NotFoundError, match="no sandbox 'web'"):
+        prism.connect("web")
