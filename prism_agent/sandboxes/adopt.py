@@ -94,7 +94,8 @@ class AdoptHandler:
         ):
             try:
                 async with asyncio.timeout(self._wait_s):
-                    await handle.execs.connect(handle.running, record.phase_time_s)
+                    # The idle time begins again: file calls and connections leave no record.
+                    await handle.execs.connect(handle.running, time.time())
             except TimeoutError:
                 # A guest with its own kernel can refuse to answer. `SandboxMonitor` tries again.
                 self._wait_s = limits.ADOPT_WAIT_AGAIN_S

@@ -93,9 +93,9 @@ class ExpiryTimer:
 
 def _idle_timeout_s(handle: SandboxHandle) -> float:
     """Return the time without activity after which a sandbox is deleted; 0 means no limit."""
-    # Paused sandboxes are idle on purpose: only their TTL ends them.
-    paused = handle.record.phase in (Phase.PAUSED, Phase.RESUMING, Phase.SAVING)
-    if handle.running is None or paused or not handle.spec.HasField("idle_timeout"):
+    # In other phases, such as during a slow pause or stop, nobody can use the sandbox.
+    is_ready = handle.record.phase is Phase.READY
+    if handle.running is None or not is_ready or not handle.spec.HasField("idle_timeout"):
         return 0.0
     timeout = handle.spec.idle_timeout
     return timeout.seconds + timeout.nanos / 1e9

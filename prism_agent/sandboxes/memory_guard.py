@@ -108,6 +108,9 @@ class MemoryGuard:
         handle = None if victim is None else self._state.handles.get(victim.key)
         if victim is None or handle is None or not self._state.runs_programs(victim.key):
             return
+        if handle.end_reason is not None:  # it is being killed, and keeps that reason
+            await kill_immediately(handle, *handle.end_reason)
+            return
         message = (
             f"its node ran out of memory, and it used {victim.used_bytes // MIB} MiB, "
             f"{victim.excess_bytes // MIB} MiB above its guarantee"

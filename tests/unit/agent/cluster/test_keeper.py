@@ -17,6 +17,7 @@ from prism_agent.cluster import keeper_calls
 from prism_agent.cluster.keeper_process import Contact, Keeper, SharedTimes
 from prism_agent.cluster.lease import NodeLease
 from prism_agent.guest.supervisor import protocol
+from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.expiry import ExpiryTimer
 from prism_agent.sandboxes.fence import Fence
 from prism_agent.sandboxes.leases import Leases
@@ -138,6 +139,7 @@ async def test_a_held_lease_is_an_outage_for_commands_and_idle_timeouts() -> Non
     assert Fence(Mock(fenced=False), leases).since_outage_s() == 0
     handle = Mock(spec=["spec", "record", "execs", "running"])
     handle.spec = SandboxSpec(idle_timeout={"nanos": 1})
+    handle.record.phase = Phase.READY
     handle.record.wanted.expire_time_s = 0
     handle.execs.idle_s.return_value = 100
     expire = Mock()

@@ -123,3 +123,11 @@ async def test_a_timeout_while_volumes_are_filled_is_not_reported_as_a_delete(
         node.assign([SANDBOX])
         await node.wait_for(Phase.FAILED)
     assert "the volume does not answer" in node.reconciler.sandboxes[SANDBOX].message
+
+
+async def test_a_restart_of_the_agent_does_not_make_a_sandbox_idle(
+    tmp_path: Path, child: subprocess.Popen[bytes]
+) -> None:
+    """Its record is from 1970, and does not tell of file calls or port connections since then."""
+    async with Node(tmp_path, ProcessRuntime()).add_record(child).running() as node:
+        assert node.sandboxes.access.execs(SANDBOX).idle_s() < 60

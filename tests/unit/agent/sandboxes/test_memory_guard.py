@@ -36,7 +36,7 @@ async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_meas
     monkeypatch.setattr(zram, "memory_bytes", lambda: 0)
     monkeypatch.setattr("prism_agent.sandboxes.idle_memory.IdleMemory.run", asyncio.Event().wait)
     footprint = Mock(needed_memory_bytes=needed_memory_bytes)
-    handle = Mock(footprint=footprint, record=Mock(sandbox_id="a"))
+    handle = Mock(footprint=footprint, record=Mock(sandbox_id="a"), end_reason=None)
     handle.spec = sandbox_pb2.SandboxSpec()
     state = Mock(footprints=lambda: [(handle, footprint)], handles={"a": handle})
     async with asyncio.TaskGroup() as tasks:
@@ -44,3 +44,22 @@ async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_meas
         await until(lambda: footprint.kill.called or reads_afterwards > 3)
         guarding.cancel()
     assert footprint.kill.called != is_freed
+
+
+@pytest.mark.usefixtures("no_workers")
+async def test_a_sandbox_that_is_being_killed_keeps_its_reason_and_is_not_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(total=400 * MIB, available=0))
+    monkeypatch.setattr(zram, "memory_bytes", lambda: 0)
+    footprint = Mock(needed_memory_bytes=lambda: 300 * MIB)
+    handle = Mock(footprint=footprint, record=Mock(sandbox_id="a"), end_reason=("OUT_OF_DISK", ""))
+    handle.spec = sandbox_pb2.SandboxSpec()
+    state = Mock(footprints=lambda: [(handle, footprint)], handles={"a": handle})
+    metrics = Mock()
+    async with asyncio.TaskGroup() as tasks:
+        guarding = tasks.create_task(MemoryGuard(state, lambda: (0, 0), metrics).run())
+        await until(lambda: footprint.kill.called)
+        guarding.cancel()
+    assert handle.end_reason == ("OUT_OF_DISK", "")
+    metrics.memory_pressure_stops.inc.assert_not_called()

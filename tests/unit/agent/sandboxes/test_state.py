@@ -22,11 +22,13 @@ from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.fake import FakeRuntime
 from prism_agent.runtime.guest import Guest
 from prism_agent.runtime.runtime_state import RuntimeState
+from prism_agent.sandboxes.expiry import ExpiryTimer
 from prism_agent.storage import journal as journal_module
 from prism_agent.storage.record import Record
 from prism_control.scheduler.liveness import LivenessConfig
 from tests import needs
 from tests.rigs.agent.steps import DELETED, FAILED, READY
+from tests.rigs.waiting import until
 from tests.unit.agent.sandboxes.node import Node
 from tests.unit.agent.storage.journals import read_journal
 
@@ -231,3 +233,19 @@ async def test_a_sandbox_expires_by_the_time_of_the_cluster(tmp_path: Path) -> N
         node.sandboxes.assign(1, [replace(wanted, expire_time_s=node_time_s - 1)], complete=False)
         reports = await node.wait_for_reports(1, DELETED)
         assert reports["sb-1"].reason == "TTL_EXPIRED"
+
+
+@pytest.mark.parametrize("phase", sorted(set(Phase) - {Phase.READY}))
+async def test_only_a_ready_sandbox_has_an_idle_timeout(phase: Phase) -> None:
+    """A pause or a stop can take minutes, and its caller wants to keep the files."""
+    handles: dict[str, Any] = {}
+    expire = Mock()
+    timer = ExpiryTimer(handles, expire)
+    timer.open()
+    for each in (phase, Phase.READY):
+        handle = handles[each] = Mock(record=Record(WantedSandbox(each, 1, Desired.RUNNING), each))
+        handle.spec = sandbox_pb2.SandboxSpec(idle_timeout={"seconds": 60})
+        handle.execs.idle_s.return_value = 100
+        timer.update(handle)
+    await until(lambda: expire.called)
+    expire.assert_called_once_with(Phase.READY, "IDLE_TIMEOUT", "it was not used for 60 s")
