@@ -138,12 +138,12 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             raise InvalidArgumentError(
                 "path: missing; the first message must have sandbox and path", field="path"
             )
-        split_path(first.path, "path")
-        _check_mode(first.mode)
-        check_attributes(first.attributes)
-        modified_ns = _modified_ns(first)
-        write = functools.partial(_write_file, first, request_iterator, modified_ns)
         try:
+            split_path(first.path, "path")
+            _check_mode(first.mode)
+            check_attributes(first.attributes)
+            modified_ns = _modified_ns(first)
+            write = functools.partial(_write_file, first, request_iterator, modified_ns)
             return await self._change(first, context, ("write", first.path), write)
         except PrismError as error:
             await send_failure(error, request_iterator, context)

@@ -214,15 +214,18 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             self._store.content.accounts.scratch(owner) as count,
             tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive,
         ):
-            size = await self._receive(archive, first.data, request_iterator, count)
-            if not size:
-                raise InvalidArgumentError("data: the archive is empty", field="data")
-            path = Path(archive.name)
-            arguments = (self._store, path, first.image, first.size_bytes_max, first.lease)
-            if first.rootfs:
-                stored = [await imports.import_rootfs(*arguments)]
-            else:
-                stored = await imports.import_archive(*arguments)
+            try:
+                size = await self._receive(archive, first.data, request_iterator, count)
+                if not size:
+                    raise InvalidArgumentError("data: the archive is empty", field="data")
+                path = Path(archive.name)
+                arguments = (self._store, path, first.image, first.size_bytes_max, first.lease)
+                if first.rootfs:
+                    stored = [await imports.import_rootfs(*arguments)]
+                else:
+                    stored = await imports.import_archive(*arguments)
+            finally:
+                await run_in_thread(archive.close)  # it takes long to remove a large file
         images = [self._to_proto(each) for each in stored]
         if parse_version(first.image)[0]:  # the catalogue gets the gaps of a recording
             for image, each in zip(images, stored, strict=True):
@@ -233,14 +236,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.CommitSandboxRequest, context: _Context
     ) -> image_pb2.Image:
         """Make an image of the disk of a sandbox."""
-        size = sum(map(len, (*request.changes, request.settings_json, *request.exclude)))
-        for field, items in (("changes", request.changes), ("exclude", request.exclude)):
-            if len(items) > _CHANGES_MAX or size > _COMMIT_BYTES_MAX:
-                raise InvalidArgumentError(
-                    f"{field}: there are {len(items)}, and the request has {size >> 10} KiB; "
-                    f"the maximum is {_CHANGES_MAX} with {_COMMIT_BYTES_MAX >> 10} KiB",
-                    field=field,
-                )
+        _check_commit(request)
         stored = await self._committer.commit(
             request.sandbox,
             request.image,
@@ -349,3 +345,24 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 "request to a control node",
                 field="node",
             )
+
+
+def _check_commit(request: image_pb2.CommitSandboxRequest) -> None:
+    """Raise an InvalidArgumentError if a request is too large, or has an invalid excluded path."""
+    sizes = {"settings_json": len(request.settings_json)}
+    for field, items in (("changes", request.changes), ("exclude", request.exclude)):
+        if len(items) > _CHANGES_MAX:
+            text = f"{field}: there are {len(items)}; the maximum is {_CHANGES_MAX}"
+            raise InvalidArgumentError(text, field=field)
+        sizes[field] = sum(map(len, items))
+    if (size := sum(sizes.values())) > _COMMIT_BYTES_MAX:
+        field = max(sizes, key=sizes.__getitem__)
+        raise InvalidArgumentError(
+            f"{field}: the request has {size >> 10} KiB; "
+            f"the maximum is {_COMMIT_BYTES_MAX >> 10} KiB",
+            field=field,
+        )
+    for path in request.exclude:
+        if not path.startswith("/") or not posixpath.normpath(path).strip("/"):
+            text = f"exclude: {shorten(path)} cannot be left out: use an absolute path other than /"
+            raise InvalidArgumentError(text, field="exclude")

@@ -3,18 +3,22 @@
 import asyncio
 import math
 import threading
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.agent.v1 import steps_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api import machine_files
 from prism_agent.api.direct import DirectService
+from prism_agent.api.files import FileService
 from prism_agent.api.node import VolumeService
 from prism_agent.api.services import add_services
 from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.data.chunks.fetcher import SourceError
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.capabilities import Capability
 
@@ -69,3 +73,14 @@ async def test_a_cancelled_read_of_a_saved_machine_still_deletes_its_machine(
     with pytest.raises(asyncio.CancelledError):
         await reading
     journal.remove.assert_called_once()
+
+
+async def test_an_invalid_upload_gets_its_error_while_the_client_still_sends() -> None:
+    async def requests() -> AsyncIterator[sandbox_pb2.WriteFileRequest]:
+        yield sandbox_pb2.WriteFileRequest(path="/a", mode=0o4755)
+
+    context = AsyncMock()
+    service = FileService(Mock())  # type: ignore[abstract]  # one call
+    with pytest.raises(InvalidArgumentError, match="mode"):
+        await service.WriteFile(requests(), context)
+    context.send_initial_metadata.assert_awaited_once()

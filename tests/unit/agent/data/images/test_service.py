@@ -1,6 +1,7 @@
 """ImageService of an agent: the progress of a pull, imports and commits."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -75,3 +76,29 @@ async def test_a_commit_normalizes_and_limits_its_excluded_paths() -> None:
     assert ["/a/b"] * 3 in commit.call_args.args
     with pytest.raises(InvalidArgumentError, match="exclude: there are 1001"):
         await service.CommitSandbox(pb.CommitSandboxRequest(exclude=["/a"] * 1001), Mock())
+
+
+@pytest.mark.parametrize("path", ["secret.env", "", "/", "//", "/a/.."])
+async def test_a_commit_refuses_an_excluded_path_that_is_relative_or_the_root(path: str) -> None:
+    service = ImageService(Mock(), ("n1", "name"), Mock())
+    with pytest.raises(InvalidArgumentError, match="use an absolute path"):
+        await service.CommitSandbox(pb.CommitSandboxRequest(exclude=[path]), Mock())
+
+
+async def test_a_commit_that_is_too_large_names_its_largest_field() -> None:
+    service = ImageService(Mock(), ("n1", "name"), Mock())
+    with pytest.raises(InvalidArgumentError, match="settings_json: the request has 600 KiB"):
+        await service.CommitSandbox(pb.CommitSandboxRequest(settings_json="a" * 614_400), Mock())
+
+
+async def test_an_import_removes_its_archive_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def requests() -> AsyncIterator[pb.ImportImageRequest]:
+        yield pb.ImportImageRequest()
+
+    threads = []
+    file = MagicMock()
+    file.__enter__.return_value.close = lambda: threads.append(threading.current_thread())
+    monkeypatch.setattr("tempfile.NamedTemporaryFile", Mock(return_value=file))
+    with pytest.raises(InvalidArgumentError, match="empty"):
+        await ImageService(MagicMock(), ("n1", "name"), Mock()).ImportImage(requests(), Mock())
+    assert threads[0] is not threading.current_thread()
