@@ -177,7 +177,7 @@ class UsageLedger:
         known = self._content.sandboxes.get(sandbox_id)
         if known is not None:
             known.runs = False
-            known.cpu_s = 0.0
+            # `cpu_s` stays: the counter can be read again until the runtime has removed it.
             known.memory_mib = -1.0
 
     def forget_all_but(self, sandbox_ids: set[str]) -> None:

@@ -106,3 +106,17 @@ def test_a_counter_that_cannot_be_read_once_is_not_billed_again(tmp_path: Path) 
     for cpu_s in (1000.0, 0.0, 1001.0):
         ledger.count("s", "ml", reading(cpu_s))
     assert ledger.projects["ml"].cpu_s == 1001.0
+
+
+def test_a_sample_while_a_sandbox_is_killed_does_not_count_its_cpu_time_again(
+    tmp_path: Path,
+) -> None:
+    ledger = UsageLedger(tmp_path / "usage", "boot")
+    ledger.start("s", "ml")
+    ledger.count("s", "ml", reading(30.0))
+    ledger.stop("s")
+    ledger.count("s", "ml", reading(30.0))
+    assert ledger.projects["ml"].cpu_s == 30.0
+    ledger.start("s", "ml")
+    ledger.count("s", "ml", reading(40.0))
+    assert ledger.projects["ml"].cpu_s == 70.0
