@@ -21,7 +21,7 @@ from prism_agent.data.disks.block_map import map_of
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import remove_disk
 from prism_agent.data.disks.saved_machine import ticket_of
-from prism_agent.data.disks.snapshot_disk import check_files_fit
+from prism_agent.data.disks.snapshot_disk import check_disk_limit, check_files_fit
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
 from prism_agent.errors import StartError
@@ -79,8 +79,8 @@ class RestoreHandler:
         pin = action.restore.pin
         failure = None
         try:
-            name = parse_spec(action.restore.spec).image
-            with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):
+            spec = parse_spec(action.restore.spec)
+            with tracing.sandbox_span("get snapshot", sandbox_id), known_as(spec.image):
                 pull = partial(self._images.pull, pin, lambda _: None)
                 found = self._images.find(pin)
                 image: Image = await despite_outages(pull) if found is None else found
@@ -91,7 +91,8 @@ class RestoreHandler:
                     await self._histories.layers.load_unless_in_log(
                         blobs, history.stream.log, state.project_of(sandbox_id)
                     )
-            check_files_fit(image, parse_spec(action.restore.spec))
+            check_disk_limit(image, spec)
+            check_files_fit(image, spec)
             await self._check(sandbox_id, image)
         except (PrismError, StartError, OSError) as error:
             failure = str(error) or type(error).__name__
@@ -132,6 +133,7 @@ class RestoreHandler:
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
             handle.update_spec()
+            handle.is_resizing = False  # the next start sets the limits
             handle.disk.interrupt_copy()  # the processes cannot end while they wait for their disk
             self._state.batch.run_after_write(self._discard(handle))
 

@@ -19,6 +19,7 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.files.certificates import write_certificates
 from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
 from prism_agent.sandboxes.execs.context import RunningSandbox
+from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
 from prism_agent.secret_store import download_mode
@@ -65,8 +66,10 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     spec = handle.spec
     is_copy = spec.image.startswith(SNAPSHOT)
     record.start_sessions = ()
-    is_new = record.is_first_start and not is_copy
-    record.awaits_demand = spec.start_command.on_demand and record.is_first_start
+    # The start after a reboot of the node has the same epoch as the start before it.
+    is_first_run = record.is_first_start and _find_main(handle) is None
+    is_new = is_first_run and not is_copy
+    record.awaits_demand = spec.start_command.on_demand and is_first_run
     record.start_problem = None
     try:
         if not record.awaits_demand:
@@ -87,10 +90,8 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
 async def run(handle: SandboxHandle) -> None:
     """Run the start command. Raises the same errors as `start`."""
     record = handle.record
-    main = None
-    if record.awaits_demand:  # a cancelled call or an earlier agent process may have started it
-        with contextlib.suppress(NotFoundError):
-            main = handle.execs.get(MAIN_ID)
+    # A cancelled call or an earlier agent process may have started it.
+    main = _find_main(handle) if record.awaits_demand else None
     try:
         main = main or await handle.execs.start_main()
         header = main.header
@@ -112,6 +113,13 @@ async def run(handle: SandboxHandle) -> None:
         if record.awaits_demand and error.origin == "cluster":
             raise
         raise CannotRunError(error.message) from None
+
+
+def _find_main(handle: SandboxHandle) -> Exec | None:
+    try:
+        return handle.execs.get(MAIN_ID)
+    except NotFoundError:
+        return None
 
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:
