@@ -105,7 +105,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     cpu_start_ns: _Amount | None = None
     cpu_time_exceeded: bool = False
     #: The number of its step in the history of the sandbox; 0 means that it has none.
-    step: int = 0
+    step: _Amount = 0
     #: The resource usage. None if the exec still runs, or was not measured.
     usage: ExecUsage | None = None
 

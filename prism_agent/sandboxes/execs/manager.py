@@ -80,7 +80,6 @@ class ExecManager(ExecTracker):
         except TimeoutError:
             raise SandboxGoneError("the sandbox's supervisor does not answer") from None
         if exec_.start_errno:
-            self._drop(exec_)
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
 
@@ -168,7 +167,7 @@ class ExecManager(ExecTracker):
         if self.link.client is None or self._channel is None:
             raise SandboxGoneError("the sandbox ended")
         self._table.prune()
-        if (running_count := len(self._table.running())) >= limits.EXECS_RUNNING_MAX:
+        if len(running := self._table.running()) >= limits.EXECS_RUNNING_MAX:
             raise QueueFullError(
                 f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
                 retry_after_s=1.0,
@@ -210,7 +209,8 @@ class ExecManager(ExecTracker):
         self._table.add(exec_)
         try:
             if not exec_id.startswith(LISTER):
-                self._meter.begin(exec_, overlaps=running_count > 0)
+                overlaps = any(not it.record.exec_id.startswith(LISTER) for it in running)
+                self._meter.begin(exec_, overlaps=overlaps)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             self._cpu.begin(exec_)
             prepared_ring = self._ring_store.take_prepared()

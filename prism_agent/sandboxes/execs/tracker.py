@@ -79,7 +79,7 @@ class ExecTracker(ExecControl):
         self.ended_out_of_memory = False
         #: The processes have ended because they were saved, and will be resumed.
         self.is_saved = False
-        #: The reason of the current or last stop. Empty if the sandbox was never stopped.
+        #: The reason of the current or last stop. Empty if the sandbox has ended without one.
         self.stop_reason = ""
         #: The wall clock time at which the current stop began.
         self._stop_s = math.inf
@@ -278,6 +278,8 @@ class ExecTracker(ExecControl):
         Args:
             out_of_memory: They ended because the sandbox had used up its memory.
         """
+        if self._ended_execs is None:
+            self.stop_reason = ""  # it belongs to an earlier stop
         self._ended_execs = self.last_running()
         self.ended = True
         self.ended_out_of_memory = out_of_memory
@@ -287,9 +289,10 @@ class ExecTracker(ExecControl):
             if not exec_.running:
                 if exec_.header is not None and exec_.header.state >= State.EXITED:
                     self.settle(exec_)  # `Exec.info` can see the end before it is reported
-                if not self.is_saved:  # readers must not wait for the rest of its output
-                    exec_.removed_by_supervisor = True
-                    exec_.notify()
+                # Readers must not wait for the rest of its output. After a resume, they would not
+                # get it either, because `reload` replaces this object.
+                exec_.removed_by_supervisor = True
+                exec_.notify()
                 continue
             header = exec_.refresh()
             if header is not None and header.state >= State.EXITED:
@@ -356,6 +359,9 @@ class ExecTracker(ExecControl):
         if message.kind == Event.ERROR:
             if message.b == Request.EXEC and exec_ is not None:
                 exec_.start_errno = message.a
+                # Its caller may be gone. A compromised supervisor must not remove an exec that ran.
+                if exec_.header is None or exec_.header.state is State.NEW:
+                    self._drop(exec_)
                 exec_.notify()
             return
         if self.link.client is None and len(self._reported) < protocol.EXECS_MAX:

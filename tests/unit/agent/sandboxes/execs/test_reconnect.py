@@ -11,9 +11,9 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.guest.supervisor.protocol import Event, Message, State
+from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_contract.errors import SandboxGoneError
+from prism_contract.errors import QueueFullError, SandboxGoneError
 from tests.unit.agent.fakes import Supervisor, make_execs, set_state
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
@@ -169,3 +169,42 @@ async def test_clients_learn_of_an_exec_that_was_removed_while_the_connection_br
     set_state(exec_, State.DRAINED)
     await execs.connect(supervisor.running, None)
     assert changed.is_set()
+
+
+@pytest.mark.parametrize("callers", [0, 2])
+async def test_exec_that_cannot_start_is_dropped_once_however_many_callers_wait(
+    supervisor: Supervisor, execs: ExecManager, callers: int
+) -> None:
+    await execs.connect(supervisor.running, None)
+    supervisor.ignores_execs = True
+    execs.on_drop = on_drop = Mock()
+    start = sandbox_pb2.ExecStart(request_id="rq-1", argv=["true"])
+    begun = asyncio.Event()
+    execs.on_begin = lambda _: begun.set()
+
+    async def call() -> None:
+        with pytest.raises(QueueFullError):
+            await execs.start(start)
+
+    async with asyncio.TaskGroup() as group:
+        calls = [group.create_task(call()) for _ in range(2)]
+        await begun.wait()
+        exec_ = execs.get("rq-1")
+        for each in calls[callers:]:
+            each.cancel()
+        supervisor.send(Message(Event.ERROR, exec_.record.number, errno.EAGAIN, Request.EXEC))
+        await exec_.wait()
+    on_drop.assert_called_once_with(exec_)
+    assert not execs.listed(with_helpers=True)
+
+
+async def test_the_reason_of_an_earlier_stop_does_not_explain_a_later_end(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    execs.begin_stop("its node had no memory left")
+    execs.mark_ended()
+    assert execs.stop_reason == "its node had no memory left"
+    await execs.connect(supervisor.running, 0.0)
+    execs.mark_ended()
+    assert not execs.stop_reason
