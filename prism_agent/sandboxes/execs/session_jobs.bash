@@ -78,8 +78,10 @@ __prism_update_jobs() {
 }
 
 # Sets the array __prism_words to the arguments, with pids in the place of jobs such as %1.
+# If a job is not found, it is left out, and the function fails.
 __prism_resolve_jobs() {
   local __prism_word __prism_pid __prism_job __prism_numbers=(0 0 "${!__session_jobs[@]}")
+  local __prism_result=0
   __prism_words=()
   for __prism_word; do
     __prism_job=0
@@ -94,18 +96,26 @@ __prism_resolve_jobs() {
       %-) __prism_job=${__prism_numbers[*]: -2:1} ;;
       %*[!0-9]*)
         for __prism_index in "${!__session_jobs[@]}"; do
-          [[ ${__session_jobs[__prism_index]} == " ${__prism_word#%}"* ]] || continue
-          ((__prism_job == 0)) || { __prism_say "$__prism_word: ambiguous job spec"; return 1; }
+          case $__prism_word in
+            %\?*) [[ ${__session_jobs[__prism_index]} == *"${__prism_word#??}"* ]] ;;
+            *) [[ ${__session_jobs[__prism_index]} == " ${__prism_word#%}"* ]] ;;
+          esac || continue
+          if ((__prism_job)); then
+            __prism_say "$__prism_word: ambiguous job spec"
+            __prism_result=1
+            continue 2
+          fi
           __prism_job=$__prism_index
         done ;;
       %*) __prism_job=$((10#${__prism_word#%})) ;;
       *) __prism_words+=("$__prism_word"); continue ;;
     esac
-    [ "${__session_jobs[__prism_job]-}" ] || { __prism_say "$__prism_word: no such job"; return 1; }
+    [ "${__session_jobs[__prism_job]-}" ] || { __prism_say "$__prism_word: no such job"; __prism_result=1; }
     for __prism_pid in "${!__session_processes[@]}"; do
       [ "${__session_processes[__prism_pid]%% *}" != "$__prism_job" ] || __prism_words+=("$__prism_pid")
     done
   done
+  return "$__prism_result"
 }
 
 # Returns whether $1 is the pid of a job that ran when this command began.
@@ -130,7 +140,7 @@ __prism_resolve_new_jobs() {
 }
 
 __prism_wait() {
-  local __prism_pid __prism_result=0
+  local __prism_word __prism_pid __prism_result=0
   # A subshell waits only for its own children.
   [ "$BASHPID" = "$$" ] || { builtin wait "$@" 2>&9; return "$?"; }
   if (($# == 0)); then
@@ -138,39 +148,49 @@ __prism_wait() {
     for __prism_pid in "${!__session_processes[@]}"; do __prism_await "$__prism_pid" || return 1; done
     return 0
   fi
-  __prism_resolve_jobs "$@" || return 127
   case $1 in -*)
+    __prism_resolve_jobs "$@" || return 127
     __prism_say "wait $1 does not see the jobs of earlier commands"
     builtin wait "${__prism_words[@]}" 2>&9
     return "$?"
   esac
-  for __prism_pid in "${__prism_words[@]}"; do
-    if __prism_is_earlier "$__prism_pid"; then
-      __prism_await "$__prism_pid" || return 1
-      __prism_say "$__prism_pid has ended; its exit status is unknown, as an earlier command started it"
-      __prism_result=127
-    else
-      builtin wait "$__prism_pid" 2>&9
-      __prism_result=$?
-    fi
+  for __prism_word; do
+    __prism_resolve_jobs "$__prism_word" || __prism_result=127
+    for __prism_pid in "${__prism_words[@]}"; do
+      if __prism_is_earlier "$__prism_pid"; then
+        __prism_await "$__prism_pid" || return 1
+        __prism_say "$__prism_pid has ended; its exit status is unknown, as an earlier command started it"
+        __prism_result=127
+      else
+        builtin wait "$__prism_pid" 2>&9
+        __prism_result=$?
+      fi
+    done
   done
   return "$__prism_result"
 }
 
-__prism_kill() { __prism_resolve_jobs "$@" && builtin kill "${__prism_words[@]}" 2>&9; }
+__prism_kill() {
+  __prism_resolve_jobs "$@" || [[ ${__prism_words[*]: -1} == [0-9]* ]] || return 1
+  builtin kill "${__prism_words[@]}" 2>&9
+}
 
 __prism_disown() {
-  local __prism_pid
-  case ${1-} in
-    "") set -- %% ;;
-    -*h*) return 0 ;;
-    -*) set -- "${!__session_processes[@]}" ;;
-  esac
-  __prism_resolve_jobs "$@" || return 1
+  local __prism_pid __prism_result=0 __prism_default=(%%)
+  while [[ ${1-} == -* ]]; do
+    case $1 in
+      *h*) return 0 ;;
+      *[ar]*) __prism_default=("${!__session_processes[@]}") ;;
+    esac
+    shift
+  done
+  (($#)) || set -- "${__prism_default[@]}"
+  __prism_resolve_jobs "$@" || __prism_result=1
   for __prism_pid in "${__prism_words[@]}"; do
     builtin disown "$__prism_pid"
     unset "__session_processes[$__prism_pid]"
   done
+  return "$__prism_result"
 }
 
 __prism_jobs() {

@@ -142,6 +142,17 @@ CASES = {
     "open substitution": ("A=1\necho $(", 'B=2\necho "$(a $(', "echo $? $A $B", "2 1 2\n[0]"),
     "failure in posix mode": ("set -o posix; A=1; false", "echo $? $A", "1 1\n[0]"),
     "read-only IFS": ("readonly IFS=:; A=1; exit", "echo $A", "1\n[0]"),
+    "disown with an option": (
+        "sleep 600 & A=$!; sleep 601 &",
+        "disown -r $A; jobs | tr -s ' '; disown -- $!; jobs; kill $A $!",
+        "[2]+ Running sleep 601 &\n[0]",
+    ),
+    "a missing job does not hide the others": (
+        "sleep 600 &",
+        "kill %7 %?600 2>log; wait %7 %1 2>log; (sleep 0.02; echo built >f) & "
+        "wait %7 $! 2>log; echo $? $(<f); jobs",
+        "0 built\n[0]",
+    ),
     "disown": ("sleep 600 &", "disown", "wait; type -t wait; kill $!", "builtin\n[0]"),
 }
 
