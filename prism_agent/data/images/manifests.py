@@ -164,11 +164,12 @@ def _read_settings(found: _Settings) -> ImageConfig:
         raise ValueError("it has a text with a zero byte")
     pairs = (text.partition("=") for text in found.env or ())
     directory = found.working_dir
+    entrypoint = tuple(found.entrypoint or ())
     return ImageConfig(
         user=found.user or "",
         environment={key: value for key, _, value in pairs if key},
         working_directory=os.path.normpath(f"/{directory.lstrip('/')}") if directory else "",
-        entrypoint=tuple(found.entrypoint or ()),
+        entrypoint=() if entrypoint == ("",) else entrypoint,  # as in Docker, [""] means none
         command=tuple(found.cmd or ()),
         stop_signal=found.stop_signal or "",
         volumes=tuple(path for path in found.volumes or {} if path.startswith("/")),

@@ -80,15 +80,16 @@ class ExecInput:
     def _skip_received(self, data: bytes, sequence: int) -> memoryview:
         """Return the part of numbered data that the exec has not received yet."""
         begin = sequence - len(data)
-        if self.sequence is None:
+        if self.sequence is None and begin >= 0:
             self.sequence = begin
-        if begin > self.sequence or begin < 0:
+        received = self.sequence or 0
+        if not 0 <= begin <= received:
             raise InvalidArgumentError(
                 f"stdin_sequence: the part begins at {begin}, but the command has received "
-                f"{self.sequence} bytes",
+                f"{received} bytes",
                 field="stdin_sequence",
             )
-        return memoryview(data)[self.sequence - begin :]
+        return memoryview(data)[received - begin :]
 
     async def _wait_writable(self) -> None:
         """Wait until the descriptor accepts data, or the exec has closed its stdin."""

@@ -158,7 +158,8 @@ async def follow(
             # The output was deleted. The gap in the sequence numbers tells the client.
             yield encode_output(exec_.header.sequence, sandbox_pb2.OUTPUT_STREAM_STDOUT, ())
         status = exec_.exit()
-        if status is None and execs.is_saved:
+        is_cut = execs.ended and (header := exec_.refresh()) and header.state is State.EXITED
+        if execs.is_saved and (status is None or is_cut):
             raise SandboxSavedError("the command is saved with its sandbox, and resumes with it")
         if status is None and ring is None:
             raise NotFoundError(
@@ -172,7 +173,7 @@ async def follow(
         if status is None or status.reason == SANDBOX_ENDED:
             why = f": {execs.stop_reason}" if execs.stop_reason else ""
             raise SandboxGoneError(f"the sandbox ended during the command{why}")
-        if execs.ended and (header := exec_.refresh()) and header.state is State.EXITED:
+        if is_cut:
             raise SandboxGoneError("the sandbox ended before all output of the command was read")
         yield sandbox_pb2.ExecResponse(exit=status)
     finally:

@@ -10,7 +10,7 @@ from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output, State
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow, stream_logs
-from prism_contract.errors import SandboxGoneError
+from prism_contract.errors import InvalidArgumentError, SandboxGoneError, SandboxSavedError
 from tests.unit.agent.fakes import RECORD, Supervisor, make_exec, ring_header, set_state
 
 
@@ -105,3 +105,26 @@ async def test_exec_whose_end_only_a_list_has_seen_is_settled_when_its_sandbox_e
     assert not exec_.info().running
     execs.mark_ended()
     assert exec_.record.settled
+
+
+@pytest.mark.parametrize("has_seen_exit", [False, True])
+async def test_client_attaches_again_for_output_that_is_saved_with_its_sandbox(
+    supervisor: Supervisor, execs: ExecManager, has_seen_exit: bool
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["true"]))
+    set_state(exec_, State.EXITED)
+    if has_seen_exit:
+        exec_.refresh()
+    execs.mark_saved()
+    with pytest.raises(SandboxSavedError):
+        await asyncio.wait_for(anext(follow(execs, exec_, 0)), 5)
+
+
+async def test_invalid_input_after_a_restart_does_not_block_later_input(execs: ExecManager) -> None:
+    each = make_exec(execs.directory)
+    each.input.sequence = None
+    each.lost = True
+    with pytest.raises(InvalidArgumentError):
+        await execs.write_stdin(each, b"abc", 1)
+    await execs.write_stdin(each, b"abc", 3)
