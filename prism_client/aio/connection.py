@@ -650,6 +650,7 @@ class Connection:
         """Close the connection and cancel its calls. A later call opens a new one."""
         if self._search is not None:
             self._search.cancel()
+            self._search = None
         if self._member_refresh is not None and not self._member_refresh.done():
             await asyncio.wait((self._member_refresh,), timeout=_CLOSE_WAIT_S)
             self._member_refresh.cancel()

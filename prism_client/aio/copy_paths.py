@@ -99,7 +99,7 @@ class SandboxPaths:
 
     def find(self, path: str) -> pb.FileInfo | None:
         """Return the file at a path, or None. If the path is a link, return the link's target."""
-        for followed in range(_LINKS_MAX):
+        for followed in range(_LINKS_MAX + 1):
             try:
                 request = pb.StatFileRequest(sandbox=self._sandbox, path=path)
                 info: pb.FileInfo = self._run(
@@ -116,11 +116,10 @@ class SandboxPaths:
                     error.metadata |= BY_SANDBOX
                 raise
             if info.type != pb.FILE_TYPE_SYMLINK:
-                # Return the requested path, not the server's normalized one: only the kernel in the
-                # sandbox can resolve `..` after a link.
-                info.path = path
+                info.path = path  # errors show the path as the user wrote it
                 return info
-            path = posixpath.join(posixpath.dirname(path.rstrip("/")), info.link_target)
+            # The server's path ends with the name of the link, also for `link/.`, `.` and `~`.
+            path = posixpath.join(posixpath.dirname(info.path), info.link_target)
         raise _mismatch(f"{self._sandbox}:{path}: too many links")
 
     def destination(self, path: str, name: str, *, is_directory: bool) -> tuple[str, str]:

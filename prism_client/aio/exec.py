@@ -16,6 +16,7 @@ from prism_client.compat import wait_for
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
 from prism_contract.errors import (
+    DeadlineError,
     PrismError,
     SandboxGoneError,
     SandboxRestoredError,
@@ -152,13 +153,16 @@ class AsyncExec(HintsMixin):
         """Like `_receive`, but read from the stream. The caller holds the lock."""
         if self._exit is not None:
             return None
-        # gRPC would raise CancelledError, although nobody has cancelled the caller.
-        if self._is_disconnected and not self._is_lost:
-            raise WrongStateError(f"disconnected from command {self.id}; attach to it again")
+        self._check_connected()
         try:
             received = await self._stream.receive()
         except (SandboxGoneError, SandboxRestoredError):
             self._is_lost = True
+            raise
+        except asyncio.CancelledError:
+            # gRPC also raises it after `disconnect`. Python 3.10 cannot tell the two apart.
+            if not getattr(asyncio.current_task(), "cancelling", lambda: 1)():
+                self._check_connected()
             raise
         if isinstance(received, pb.ExecExit):
             self._exit = received
@@ -166,6 +170,11 @@ class AsyncExec(HintsMixin):
         self._has_read = True
         is_error = received.stream == pb.OUTPUT_STREAM_STDERR
         return Output("stderr" if is_error else "stdout", received.data)
+
+    def _check_connected(self) -> None:
+        """Refuse to use the stream after `disconnect`, unless the command's end is known."""
+        if self._is_disconnected and self._exit is None and not self._is_lost:
+            raise WrongStateError(f"disconnected from command {self.id}; attach to it again")
 
     async def _wait_for_exit(self) -> None:
         """Wait for the end of the command, and leave its output for other readers."""
@@ -283,6 +292,7 @@ class AsyncExec(HintsMixin):
         await self._stream.send_input(encode_text("data", data) if isinstance(data, str) else data)
 
     def _check_input(self) -> None:
+        self._check_connected()
         if not self._stream.takes_input:
             raise ClientError(
                 "the command has no standard input; start it with stdin=True", reason="NO_STDIN"
@@ -290,10 +300,12 @@ class AsyncExec(HintsMixin):
 
     async def close_stdin(self) -> None:
         """Close standard input. With a terminal, this acts as Ctrl-D."""
+        self._check_connected()
         await self._stream.end_input()
 
     async def resize(self, rows: int, columns: int) -> None:
         """Change the size of the command's terminal, in characters."""
+        self._check_connected()
         await self._stream.resize(rows, columns)
 
     async def kill(self, signal: int = 9) -> None:
@@ -330,7 +342,12 @@ class AsyncExec(HintsMixin):
                 # But do not delay an error or a cancellation by attaching again.
                 if error is None or not self._stream.is_interrupted:
                     await wait_for(self._wait_for_exit(), _KILL_TIMEOUT_S)
-        except (asyncio.TimeoutError, PrismError):
+        except asyncio.TimeoutError:
+            if error is None:
+                raise DeadlineError(
+                    f"command {self.id} has not ended {_KILL_TIMEOUT_S:g} s after SIGKILL"
+                ) from None
+        except PrismError:
             if error is None:
                 raise
         finally:

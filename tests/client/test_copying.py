@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Generator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -16,7 +16,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import AsyncFiles, AsyncPrism, ClientError, NotFoundError, UnreachableError
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
-from prism_client.aio.copy_paths import LocalDestination
+from prism_client.aio.copy_paths import LocalDestination, SandboxPaths
 from prism_client.aio.copying import Copier, OnProgress
 from prism_client.aio.snapshot_files import AsyncSnapshotFiles
 from prism_client.aio.streams.requests import RequestStream
@@ -195,3 +195,18 @@ async def test_nothing_exists_below_a_file() -> None:
 def test_an_empty_destination_does_not_open_the_working_directory_to_a_sandbox() -> None:
     with pytest.raises(ClientError, match="empty"):
         LocalDestination("", "report.txt")
+
+
+@pytest.mark.parametrize("path", ["/bin", "/bin/", "/bin/.", "/bin/./", "."])
+def test_a_copy_goes_through_a_relative_link_however_the_link_is_written(path: str) -> None:
+    files = {
+        "/bin": pb.FileInfo(path="/bin", type=pb.FILE_TYPE_SYMLINK, link_target="usr/bin"),
+        "/usr/bin": pb.FileInfo(path="/usr/bin", type=pb.FILE_TYPE_DIRECTORY),
+    }
+
+    def stat(_method: object, request: pb.StatFileRequest) -> pb.FileInfo:
+        """Like a node, drop `.` from the path. The working directory is /bin."""
+        return files[str(PurePosixPath("/bin", request.path))]
+
+    paths = SandboxPaths(lambda result: result, Mock(call=stat), "web")
+    assert paths.destination(path, "tool", is_directory=False) == ("/usr/bin", "tool")

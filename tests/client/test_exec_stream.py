@@ -14,6 +14,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
+from prism_contract.errors import DeadlineError
 from tests.rigs.fakes import prism as fake_prism
 from tests.rigs.fakes.prism import BROKEN, FakePrism
 
@@ -169,3 +170,42 @@ async def test_a_wait_after_a_disconnect_is_an_error_and_no_cancellation(
     assert [*await asyncio.gather(disconnect_in_block(), return_exceptions=True)] == [None]
     (error,) = await asyncio.gather(process.wait(), return_exceptions=True)
     assert isinstance(error, WrongStateError)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_disconnect_does_not_cancel_a_task_that_waits(
+    connection: Connection, is_cancelled: bool
+) -> None:
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+    waiting = asyncio.gather(process.wait())
+    await process.write("input")  # the other task begins to wait meanwhile
+    process.disconnect()
+    if is_cancelled:
+        waiting.cancel()
+    with pytest.raises(asyncio.CancelledError if is_cancelled else WrongStateError):
+        await waiting
+
+
+async def test_input_after_a_disconnect_does_not_attach_again(
+    fake: FakePrism, connection: Connection
+) -> None:
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+    process.disconnect()
+    for send in (process.write("input"), process.close_stdin(), process.resize(24, 80)):
+        with pytest.raises(WrongStateError):
+            await send
+    assert not fake.requests("AttachExec")
+
+
+async def test_a_command_that_outlasts_its_block_is_named_in_the_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_client.aio.exec.wait_for", lambda it, _: asyncio.wait_for(it, 0.001))
+    stream = Mock(receive=asyncio.Event().wait, exec_id="ex-1")
+    with pytest.raises(DeadlineError, match="command ex-1"):
+        async with AsyncExec(AsyncMock(), "web", stream):
+            pass
