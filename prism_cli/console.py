@@ -9,10 +9,10 @@ from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
 from prism_cli.command import command
-from prism_cli.files import write_atomically
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.local import has_desktop
 from prism_cli.terminal.output import write_change
+from prism_client.atomic_files import write_atomically
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.regions import HERE, is_region_pattern
 

@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Iterable, Mapping
+from numbers import Integral
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -95,7 +96,14 @@ def check_port(port: int) -> int:
 
     Raises:
         InvalidArgumentError: It is not from 1 to 65535.
+        TypeError: It is not a whole number.
     """
+    _check_whole_number(port)
     if not 1 <= port <= 65535:
         raise InvalidArgumentError(f"port must be from 1 to 65535, not {port}", field="port")
     return port
+
+
+def _check_whole_number(port: object) -> None:
+    if not isinstance(port, Integral) or isinstance(port, bool):
+        raise TypeError(f"port: {port!r} must be a whole number")

@@ -7,7 +7,7 @@ from typing import Final
 
 from cryptography import x509
 
-from prism_cli.files import write_atomically
+from prism_client.atomic_files import write_atomically
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_name
 from prism_contract.rpc.tls import PeerRole

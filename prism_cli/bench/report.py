@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from prism_cli.bench.figures import Bar, Outcome
-from prism_cli.files import errors_of, write_atomically
+from prism_cli.files import errors_of
+from prism_client.atomic_files import write_atomically
 from prism_contract import __version__
 
 #: Suffixes of figure names, and the units that are printed instead. The first match counts.

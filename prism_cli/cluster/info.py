@@ -9,10 +9,11 @@ from prism.cluster.v1 import cluster_pb2
 from prism_cli.calls import call
 from prism_cli.cluster.views import info_rows
 from prism_cli.command import command
-from prism_cli.files import errors_of, write_atomically
+from prism_cli.files import errors_of
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_details, write_unless_table
 from prism_cli.terminal.quantities import format_bytes
+from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
 
 

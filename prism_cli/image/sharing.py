@@ -9,7 +9,7 @@ from typing import IO, Annotated
 import typer
 
 from prism_cli.command import command
-from prism_cli.files import errors_of, write_atomically
+from prism_cli.files import errors_of
 from prism_cli.image.commands import Image
 from prism_cli.image.views import name_of
 from prism_cli.option_kinds import node_option
@@ -19,6 +19,7 @@ from prism_cli.terminal.output import spinner, write_change, write_unless_table
 from prism_cli.terminal.progress import progress
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import commit_sandbox, export_image, push_image
+from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 

@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from prism_cli.files import errors_of, write_atomically
+from prism_cli.files import errors_of
 from prism_cli.ssh.hosts import DEFAULT_USER, DOMAIN, load_host_key, ssh_directory
 from prism_cli.terminal.errors import CliError
+from prism_client.atomic_files import write_atomically
 
 _COMMENT: Final = "# Added by `prismctl ssh setup`. To remove it: prismctl ssh setup --remove"
 #: ssh stores the host key under this alias, so that all sandboxes share one host key.

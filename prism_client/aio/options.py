@@ -12,6 +12,7 @@ from prism_client.hints import hint_for
 from prism_client.ports import WAKE, check_port, public_labels
 from prism_client.quantities import (
     DURATION_S_MAX,
+    parse_byte_rate,
     parse_bytes,
     parse_cpu,
     parse_duration,
@@ -383,7 +384,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
             memory_bytes=to_bytes("memory", options.get("memory")),
             disk_bytes=to_bytes("disk", options.get("disk")),
             processes_max=options.get("processes", 0),
-            output_bytes_per_second=to_bytes("output_rate", options.get("output_rate")),
+            output_bytes_per_second=_output_rate(options.get("output_rate")),
             reserved_cpu_millicores=to_millicores("reserved_cpu", options.get("reserved_cpu")),
             reserved_memory_bytes=to_bytes("reserved_memory", options.get("reserved_memory")),
         ),
@@ -412,8 +413,8 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         mark_port=check_port(port) if (port := options.get("mark_port")) else 0,
         node_selector=check_texts("node_selector", options.get("node_selector")),
         volumes=parse_volumes(check_texts("volumes", options.get("volumes")) or {}),
-        mounts=[parse_mount(text) for text in options.get("mounts", ())],
-        secrets=[parse_secret(text) for text in options.get("secrets", ())],
+        mounts=[parse_mount(check_text("mounts", it)) for it in options.get("mounts", ())],
+        secrets=[parse_secret(check_text("secrets", it)) for it in options.get("secrets", ())],
         devices=_check_numbers("devices", options.get("devices", {})),
         start_command=_start_command(options),
     )
@@ -440,7 +441,8 @@ def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
             return None
         name = "ready_timeout" if check is None else "ready_check"
         raise InvalidArgumentError(f"{name}: give start_command too", field=name)
-    start = pb.StartCommand(args=() if args is True else tuple(args), ready_timeout=timeout)
+    texts = [] if args is True else [check_text("start_command", it) for it in args]
+    start = pb.StartCommand(args=texts, ready_timeout=timeout)
     if check is not None:
         start.MergeFrom(parse_ready_check(check))
     return start
@@ -452,6 +454,12 @@ def parse_ready_check(check: int | str) -> pb.StartCommand:
     if is_integer(text, signed=True):
         return pb.StartCommand(ready_port=parse_integer(text[:9], signed=True))
     return pb.StartCommand(ready_command=text)
+
+
+def _output_rate(rate: int | str | None) -> int:
+    if isinstance(rate, str):
+        return _parse("output_rate", parse_byte_rate, rate)
+    return to_bytes("output_rate", rate)
 
 
 def _history_output(size: int | str | None) -> int | None:
@@ -500,7 +508,7 @@ def _check_types(options: SandboxOptions) -> None:
         "reset",
     ):
         check_list(name, options.get(name))
-    for name in ("name", "snapshot", "runtime", "downloads", "node"):
+    for name in ("name", "snapshot", "runtime", "downloads", "node", "near"):
         check_text(name, options.get(name) or "")
     for name, words, default in (
         ("on_node_loss", _ON_NODE_LOSS, "lost"),

@@ -149,13 +149,18 @@ class AsyncPrism(HintsMixin):
             image: As for `create`.
             metadata: Stored with the reward, if the sandbox has a history.
             attempts: After this number of faults, the last one is raised.
-            options: As for `create`.
+            options: As for `create`. Only the sandbox of the first attempt gets a `name`.
 
         Raises:
             PrismError: Your request is wrong, the task does not start, or no attempt is left.
         """
+
+        async def create(more: SandboxOptions) -> AsyncSandbox:
+            merged: SandboxOptions = {**options, **more}
+            return await self.create(image, **merged)
+
         scoring = Scoring(
-            create=lambda _: self.create(image, **options),
+            create=create,
             work=play,
             attempts=attempts,
             metadata=metadata,
@@ -182,7 +187,7 @@ class AsyncPrism(HintsMixin):
             source: A submission, as for `create_grader`, or an image.
             metadata: As for `rollout`. Nothing is stored for a submission: its rollout does that.
             attempts: As for `rollout`.
-            options: As for `create`.
+            options: As for `rollout`.
         """
 
         async def create(more: SandboxOptions) -> AsyncSandbox:

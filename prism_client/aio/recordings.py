@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
@@ -14,7 +14,8 @@ from prism.recording.v1 import recording_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import export_image, import_image, pull_image
 from prism_client.aio.models import RecordingInfo
-from prism_client.aio.options import check_text, new_request_id
+from prism_client.aio.options import check_text
+from prism_client.atomic_files import write_atomically
 from prism_client.failures import error_of
 from prism_contract.downloads import version_name
 from prism_contract.errors import AlreadyExistsError, NotFoundError, WrongStateError
@@ -60,16 +61,12 @@ class AsyncRecordings:
             NotFoundError: There is no recording with this name.
             WrongStateError: A part of the recording cannot be read now.
         """
-        unfinished = f"{os.fspath(path)}.{new_request_id()}"
-        try:
-            # Not in a thread, where a cancellation would leave the file open.
-            with open(unfinished, "xb") as file:  # noqa: ASYNC230
-                async for data in export_recording(self._connection, name):
-                    await run_in_thread(file.write, data)
-            os.replace(unfinished, path)
-        finally:
-            with suppress(FileNotFoundError):
-                os.unlink(unfinished)
+        # Not opened in a thread, where a cancellation would leave the file open.
+        with write_atomically(Path(path), 0o666) as file:
+            async for data in export_recording(self._connection, name):
+                await run_in_thread(file.write, data)
+            # So that the end of the block does not hold up the event loop.
+            await run_in_thread(os.fsync, file.fileno())
 
     async def import_(self, path: str | Path, name: str) -> RecordingInfo:
         """Create a recording from a file that `export` has written.

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from prism.region.v1.region_pb2 import ListRegionsRequest, Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection
+from prism_client.aio.connection import Connection, cancel_and_wait
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
 from prism_contract.regions import HERE
@@ -108,7 +108,12 @@ async def ask_regions(
             _record_failure(region, error)
 
     regions = await list_regions(connection)
-    await asyncio.gather(*(ask_one(each) for each in regions if not each.problem))
+    loop = asyncio.get_running_loop()
+    tasks = [loop.create_task(ask_one(each)) for each in regions if not each.problem]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        await cancel_and_wait(tasks)
     return (
         [(each, answers[each.name]) for each in regions if each.name in answers],
         [each for each in regions if each.name not in answers],

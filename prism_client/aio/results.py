@@ -187,7 +187,9 @@ def check_time_limits(result: Result, timeout_s: float | None) -> None:
         error.reason = CPU_TIME_EXCEEDED
         raise error
     if result.reason in TIMEOUT_REASONS:
-        error = ExecTimeoutError(f"the command took longer than {timeout_s:g} s", result)
+        # Root in a virtual machine can report this reason for a command without a timeout.
+        limit = "its time limit" if timeout_s is None else f"{timeout_s:g} s"
+        error = ExecTimeoutError(f"the command took longer than {limit}", result)
         if result.reason == NODE_OVERLOADED:
             error.reason = NODE_OVERLOADED
             error.metadata = {"retry": RECREATE}

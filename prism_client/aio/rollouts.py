@@ -65,10 +65,11 @@ class Scoring:
             raise InvalidArgumentError("attempts: must be at least 1", field="attempts")
         check_texts("metadata", self.metadata)
         faults: list[str] = []
+        more: SandboxOptions = {}
         while True:
             sandbox = None
             try:
-                sandbox = await self._create()
+                sandbox = await self._create(more)
                 reward = await self._work_in(sandbox)
             except PrismError as error:
                 if error.origin == "caller" or _EXHAUSTED in error.metadata:
@@ -81,6 +82,7 @@ class Scoring:
                     error.metadata = error.metadata | {_EXHAUSTED: str(len(faults))}
                     raise
                 logger.warning("Prism: trying again in a new sandbox: %s", error)
+                more = {"name": ""}  # the old sandbox keeps its name until its node has removed it
                 if sandbox is None:  # a start can fail at once, such as while a node is away
                     await asyncio.sleep(min(2 ** len(faults), _PAUSE_MAX_S))
             else:
@@ -105,14 +107,14 @@ class Scoring:
         self._reserved_millicores = max(wanted, limits.reserved_cpu_millicores)
         return False
 
-    async def _create(self) -> AsyncSandbox:
+    async def _create(self, more: SandboxOptions) -> AsyncSandbox:
         if self._reserved_millicores:
             try:
-                return await self.create({"reserved_cpu": self._reserved_millicores / 1000})
+                return await self.create({**more, "reserved_cpu": self._reserved_millicores / 1000})
             except PrismError as error:
                 # Raising would let a slow program stop its trainer.
                 logger.warning("Prism: cannot reserve CPU time for the last run: %s", error)
-        return await self.create({})
+        return await self.create(more)
 
     async def _work_in(self, sandbox: AsyncSandbox) -> float:
         try:

@@ -32,6 +32,7 @@ from prism_client.aio.options import (
     check_list,
     check_text,
     check_texts,
+    encode_text,
     make_request,
     name_option,
     new_request_id,
@@ -233,6 +234,7 @@ class AsyncSandbox(HintsMixin):
             SandboxGoneError: The sandbox ended during the command.
         """
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
+        data = encode_text("input", input) if isinstance(input, str) else input
         process = await self.start_exec(
             command,
             session=session,
@@ -249,10 +251,10 @@ class AsyncSandbox(HintsMixin):
             buffered=True,
         )
         try:
-            if input is None:
+            if data is None:
                 result = await process.wait(output_limit=output_limit)
             else:
-                result = await process.communicate(input, output_limit=output_limit)
+                result = await process.communicate(data, output_limit=output_limit)
         except BaseException as error:
             await process.__aexit__(type(error), error, None)
             raise

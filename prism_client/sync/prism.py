@@ -131,7 +131,7 @@ class Prism(HintsMixin):
             image: As for `create`.
             metadata: Stored with the reward, if the sandbox has a history.
             attempts: After this number of faults, the last one is raised.
-            options: As for `create`.
+            options: As for `create`. Only the sandbox of the first attempt gets a `name`.
 
         Raises:
             PrismError: Your request is wrong, the task does not start, or no attempt is left.
@@ -165,7 +165,7 @@ class Prism(HintsMixin):
             source: A submission, as for `create_grader`, or an image.
             metadata: As for `rollout`. Nothing is stored for a submission: its rollout does that.
             attempts: As for `rollout`.
-            options: As for `create`.
+            options: As for `rollout`.
         """
         return run(
             self._async.grade(

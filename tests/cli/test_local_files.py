@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_cli.files import write_atomically
+from prism_client.atomic_files import write_atomically
 
 
 @pytest.mark.parametrize("name", ["backup", "x" * 255], ids=["short", "longest"])

@@ -2,16 +2,19 @@
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, PermissionDeniedError, Prism
+from prism_client.aio import regions
 from prism_client.aio.connection import CleanupStack, Connection, complete
+from prism_contract.errors import NodeUnreachableError
 
 Work = Callable[[Any], Awaitable[float]]
 
@@ -93,3 +96,56 @@ async def test_a_cancelled_export_leaves_no_file(tmp_path: Path) -> None:
         task.cancel()
         await asyncio.wait([task])
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("make", [os.mkfifo, lambda path: os.symlink("target", path)])
+async def test_an_export_replaces_only_a_regular_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make: Callable[[Path], None]
+) -> None:
+    async def archive(*_: object) -> AsyncIterator[bytes]:
+        yield b"data"
+
+    monkeypatch.setattr("prism_client.aio.recordings.export_recording", archive)
+    make(tmp_path / "special")
+    recordings = AsyncPrism("127.0.0.1:1").recordings
+    with pytest.raises(OSError, match=r"is not a regular file|is a symbolic link"):
+        await recordings.export("a", tmp_path / "special")
+    await recordings.export("a", longest := tmp_path / ("a" * 255))
+    assert longest.read_bytes() == b"data"
+
+
+async def test_no_region_is_asked_after_the_local_one_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    local = Mock(timeout_s=1)
+    local.config.region = ""
+    answer = asyncio.get_running_loop().create_future()
+
+    async def ask(connection: Connection, _timeout_s: float) -> None:
+        if connection is local:
+            raise PermissionDeniedError("no")
+        await answer
+
+    known = [Region(name="west"), Region(name="east", is_here=True)]
+    monkeypatch.setattr(regions, "list_regions", AsyncMock(return_value=known))
+    with pytest.raises(PermissionDeniedError):
+        await regions.ask_regions(local, ask)
+    assert answer.cancelled()
+
+
+@pytest.mark.parametrize("form", ["rollout", "grade"])
+async def test_another_attempt_does_not_need_the_name_of_a_sandbox_that_is_being_deleted(
+    monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    names: list[str] = []
+
+    async def call(_self: Connection, _method: object, request: object, *_: object) -> object:
+        if isinstance(request, pb.CreateSandboxRequest):
+            names.append(request.name)
+        return pb.Sandbox(id="sb-1", state=pb.SANDBOX_STATE_READY)
+
+    monkeypatch.setattr(Connection, "call", call)
+    work = AsyncMock(side_effect=[NodeUnreachableError("lost"), 1.0])
+    async with AsyncPrism("127.0.0.1:1") as prism:
+        assert await getattr(prism, form)(work, name="task") == 1.0
+    assert names == ["task", ""]

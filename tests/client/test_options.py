@@ -12,6 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.sandbox.create import request, spec_file
 from prism_client import AsyncPrism, AsyncSandbox, AsyncSecrets
 from prism_client.aio import options
+from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
 from prism_client.compose.service import PRISM_OPTIONS
 from prism_client.spec_texts import describe_mount, parse_mount
 from prism_contract.errors import InvalidArgumentError
@@ -187,3 +188,33 @@ def test_a_mount_of_a_copy_replaces_the_volume_at_its_path() -> None:
     original = pb.SandboxSpec(volumes=[{"name": "data", "path": "/data"}])
     changes = pb.SandboxSpec(mounts=[{"image": "data:v1", "path": "/data"}])
     assert inherit(original, changes) == changes
+
+
+def test_an_output_rate_below_a_megabyte_needs_no_unit() -> None:
+    limits = options.make_request("host", {"output_rate": "500000"}).spec.limits
+    assert limits.output_bytes_per_second == 500_000
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("near", 1), ("start_command", ["sleep", 1]), ("mounts", [Path("/a")]), ("secrets", [1])],
+)
+def test_the_error_for_a_text_of_a_wrong_type_names_the_option(name: str, value: Any) -> None:
+    with pytest.raises(TypeError, match=f"^{name}: "):
+        options.make_request("host", {name: value})
+
+
+def test_a_public_port_is_a_whole_number() -> None:
+    given: Any = {"public_ports": [80.0]}
+    with pytest.raises(TypeError, match="whole number"):
+        options.make_request("host", given)
+
+
+async def test_no_command_starts_if_its_input_cannot_be_sent() -> None:
+    with pytest.raises(InvalidArgumentError, match=r"^input: "):
+        await AsyncSandbox(Mock(), pb.Sandbox()).exec("cat > file", input="\ud83d")
+
+
+def test_a_sandbox_can_claim_a_timeout_of_a_command_that_has_none() -> None:
+    with pytest.raises(ExecTimeoutError):
+        check_time_limits(Result(137, reason="TIMEOUT"), None)
