@@ -12,12 +12,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.image.v1.image_pb2 import CommitSandboxRequest
+from prism.volume.v1.volume_pb2 import Volume
 
 from prism_client import ClientError
 from prism_client.aio.building import build
 from prism_client.aio.building.cache import next_key
 from prism_client.aio.building.cache_volumes import CacheVolumes
-from prism_client.aio.building.context import Context, Source
+from prism_client.aio.building.context import Context, Source, path_with_parents
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.modes import change_mode
 from prism_client.aio.building.mounts import mount_all
@@ -25,6 +26,8 @@ from prism_client.aio.building.packing import Owner
 from prism_client.aio.building.patterns import Patterns
 from prism_client.aio.building.plan import make_plan, matches_platform, needs_platform
 from prism_client.aio.building.tarballs import is_tarball, unpack
+from prism_client.aio.options import SandboxOptions
+from prism_client.aio.results import Output
 from prism_contract.errors import PrismError
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
@@ -249,7 +252,7 @@ async def test_cache_volumes_are_limited_and_locked_in_one_order(
     files = AsyncMock()
     files.sandbox.id = "stage"
     files.sandbox.exec.return_value.exit_code = 0
-    files.sandbox.start_exec.return_value.__aiter__.return_value = ["locked"]
+    files.sandbox.start_exec.return_value.__aiter__.return_value = [Output("stdout", b"\n")]
     replace = AsyncMock()
     connection = Mock(call=AsyncMock(return_value=Mock(node_id="one")))
     wanted = {f"/{number}": {"sharing": "locked"} for number in range(9)}
@@ -269,6 +272,8 @@ class Builds:
         #: The references of the images that the builds have stored.
         self.stored: list[str] = []
         self.sandboxes: list[AsyncMock] = []
+        self.options: SandboxOptions = {}
+        self.has_room_for_cache = True
         monkeypatch.setattr(build, "SLOW_S", -1.0)
         monkeypatch.setattr(build, "StageFiles", self._open_files)
         monkeypatch.setattr(build, "AsyncSandbox", self._open_sandbox)
@@ -292,13 +297,17 @@ class Builds:
 
     async def _call(self, _: object, request: object, *_timeout_s: float) -> Mock:
         if isinstance(request, CommitSandboxRequest):
+            if request.image != "built:1" and not self.has_room_for_cache:
+                raise PrismError("the quota is used up")
             self.stored.append(request.image)
         return Mock(config_json="{}")
 
     async def run(self, steps: str, on_output: Callable[[str], None] = print) -> None:
         (self.root / "Dockerfile").write_text(f"FROM base\n{steps}")
         connection = Mock(in_one_region=lambda: Mock(call=self._call))
-        await build.build_image(connection, self.root, "built:1", {"on_output": on_output}, {})
+        await build.build_image(
+            connection, self.root, "built:1", {"on_output": on_output}, self.options
+        )
 
 
 @pytest.fixture
@@ -382,3 +391,182 @@ async def test_a_cache_for_another_owner_is_another_volume(monkeypatch: pytest.M
     of_root, first, second = (call.args[0]["volumes"] for call in replace.call_args_list)
     assert of_root != first
     assert first == second
+
+
+async def test_a_build_goes_on_if_its_cache_cannot_be_stored(builds: Builds) -> None:
+    builds.has_room_for_cache = False
+    await builds.run("COPY a.py /")
+    assert builds.stored == ["built:1"]
+
+
+async def test_a_step_runs_again_with_other_variables_of_the_sandbox(builds: Builds) -> None:
+    for version in "112":
+        builds.options = {"env": {"VERSION": version}}
+        await builds.run("COPY a.py /")
+    assert builds.files.copy_to.call_count == 2
+
+
+@pytest.mark.parametrize("rest", ["FROM first\nCOPY a.py /", "FROM base\nCOPY --from=1 /a /"])
+async def test_a_stage_that_needs_an_uncached_stage_is_not_cached(
+    builds: Builds, monkeypatch: pytest.MonkeyPatch, rest: str
+) -> None:
+    monkeypatch.setattr("prism_client.aio.building.stage.download", Mock())
+    await builds.run(f"FROM base AS first\nADD https://example.org/a /a\n{rest}")
+    assert builds.stored == ["built:1"]
+
+
+async def test_a_command_with_a_cache_keeps_the_volumes_of_the_build(
+    builds: Builds, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caches = Mock()
+    fork = Mock()
+    monkeypatch.setattr(build, "CacheVolumes", caches)
+    monkeypatch.setattr(build, "fork_sandbox", fork)
+    monkeypatch.setattr(build, "start_all", AsyncMock(return_value=[None]))
+    builds.options = {"volumes": {"data": "/data"}}
+    await builds.run("")
+    monkeypatch.setattr(build, "AsyncSandbox", Mock(return_value=AsyncMock()))
+    replace = caches.call_args.args[1]
+    await replace({"volumes": {"cache": "/cache"}})
+    assert {each.path for each in fork.call_args.args[2].spec.volumes} == {"/data", "/cache"}
+
+
+class Caches:
+    """Mounts a cache without a cluster."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.volumes: list[Volume] = []
+        self.sandbox = AsyncMock(id="stage")
+        self.sandbox.exec.return_value = Mock(exit_code=0, stdout="")
+        self.replace = AsyncMock()
+        service = Mock(create=self._create)
+        listed = AsyncMock(return_value=self.volumes)
+        monkeypatch.setattr(f"{CacheVolumes.__module__}.list_volumes", listed)
+        monkeypatch.setattr(f"{CacheVolumes.__module__}.AsyncVolumes", lambda _: service)
+
+    async def _create(self, name: str, **_: object) -> None:
+        self.volumes.append(Volume(name=name))
+
+    async def mount(self, **options: str) -> dict[str, bool]:
+        connection = Mock(call=AsyncMock(return_value=Mock(node_id="one")))
+        caches = CacheVolumes(connection, self.replace, print)
+        return await caches.mount(Mock(sandbox=self.sandbox), {"/c": options}, AsyncExitStack())
+
+
+async def test_a_cache_is_new_until_a_sandbox_has_mounted_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    caches = Caches(monkeypatch)
+    caches.replace.side_effect = [PrismError("the node is full"), None, None]
+    assert await caches.mount(uid="1000") == {}
+    assert await caches.mount(uid="1000") == {"/c": True}
+    caches.volumes[0].node_id = "one"
+    assert await caches.mount(uid="1000") == {"/c": False}
+
+
+async def test_an_error_of_flock_does_not_count_as_the_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    caches = Caches(monkeypatch)
+    said = Output("stderr", b"flock: No locks available\n")
+    caches.sandbox.start_exec.return_value.__aiter__.return_value = [said]
+    with pytest.raises(PrismError, match="cannot be locked: flock: No locks"):
+        await caches.mount(sharing="locked")
+
+
+async def test_a_full_cache_is_emptied_even_with_too_many_files_to_list(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    caches = Caches(monkeypatch)
+    await caches.mount()
+    caches.sandbox.exec.return_value.stdout = "/dev/loop0 100 95 5 95% /c"
+    caches.sandbox.files.list.side_effect = PrismError("too many", reason="TOO_MANY_FILES")
+    await caches.mount()
+    assert caches.sandbox.exec.call_args.args[0] == ["rm", "-rf", "/c"]
+
+
+@pytest.mark.parametrize("exception", ["", "!README.md"])
+def test_an_ignored_directory_need_not_be_readable(
+    root: Path, monkeypatch: pytest.MonkeyPatch, exception: str
+) -> None:
+    def list_directory(path: Path) -> list[Path]:
+        if path.name == "out":
+            raise PermissionError(path)
+        return [path / name for name in os.listdir(path)]
+
+    monkeypatch.setattr(Path, "iterdir", list_directory)
+    (root / ".dockerignore").write_text(f"out\n{exception}")
+    context = Context(root, root / "Dockerfile")
+    assert "out" not in [each.name for each in context.walk(Source("", root))]
+    assert "out" not in [each.name for each in context.find("*")]
+    (root / ".dockerignore").unlink()
+    with pytest.raises(PermissionError):
+        list(Context(root, root / "Dockerfile").walk(Source("", root)))
+
+
+def test_dockerignore_can_have_comments_in_another_encoding(root: Path) -> None:
+    (root / ".dockerignore").write_text("# Schlüssel\n*.key\n", encoding="latin-1")
+    assert Context(root, root / "Dockerfile").is_ignored("a.key")
+
+
+def test_the_part_that_parents_leaves_out_can_go_up() -> None:
+    assert path_with_parents("out/../src/./deep/d.log", "src/deep/d.log") == "deep/d.log"
+
+
+@pytest.mark.parametrize("rest", [b"x" * 2048, b"name"], ids=["invalid", "truncated"])
+def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, rest: bytes) -> None:
+    (tmp_path / "x.tar").write_bytes(tarfile.TarInfo("a").tobuf() + rest)
+    with pytest.raises(ClientError, match="cannot be unpacked"):
+        list(unpack(tmp_path / "x.tar"))
+
+
+def test_unpacked_files_keep_their_capabilities(tmp_path: Path) -> None:
+    value = b"\x01\0\0\x02\xff\n" + bytes(14)
+    entry = tarfile.TarInfo("ping")
+    text = value.decode(errors="surrogateescape")
+    entry.pax_headers = {"SCHILY.xattr.security.capability": text}
+    (tmp_path / "x.tar").write_bytes(entry.tobuf())
+    found, _ = Entries(list(unpack(tmp_path / "x.tar"))).found["ping"]
+    assert found.attributes == {b"security.capability": value}
+
+
+async def test_a_download_without_a_name_needs_one_in_the_destination(builds: Builds) -> None:
+    builds.files.place.return_value = ("/tmp", "")
+    with pytest.raises(DockerfileError, match="has no file name"):
+        await builds.run("ADD https://example.org/ /tmp")
+
+
+async def test_a_secret_with_an_empty_id_is_named_after_its_target() -> None:
+    (step,) = parse("RUN --mount=type=secret,id=$NONE,target=/key true")
+    files = AsyncMock()
+    await mount_all(step, files, {}, {}, {"key": b""}, AsyncMock(), AsyncExitStack())
+    files.send_source.assert_called_once()
+
+
+async def test_the_first_files_of_a_cache_keep_their_owners() -> None:
+    (step,) = parse("RUN --mount=type=cache,from=base,target=/a true")
+    files = AsyncMock()
+    caches = Mock(mount=AsyncMock(return_value={"/a": True}))
+    await mount_all(step, files, {}, {}, {}, caches, AsyncExitStack())
+    assert files.copy_to.call_args.kwargs == {"is_owned": False}
+
+
+@pytest.mark.parametrize(("pattern", "names"), [("*.key", []), ("*.txt", ["b.txt"])])
+async def test_a_file_of_a_stage_is_excluded_by_its_old_name(
+    monkeypatch: pytest.MonkeyPatch, pattern: str, names: list[str]
+) -> None:
+    async def stat(path: str) -> Mock:
+        return Mock(type="file" if "." in path else "directory")
+
+    found: list[str] = []
+
+    async def upload(_: str, read: Callable[[], list[Part]], _runner: object) -> None:
+        found.extend(Entries(list(read())).found)
+
+    archive = [Part(tarfile.TarInfo("b.txt").tobuf() + bytes(1024))]
+    monkeypatch.setattr(f"{StageFiles.__module__}.receive", Mock(return_value=archive))
+    sandbox = Mock(id="stage", files=Mock(stat=stat))
+    files = StageFiles(Mock(), sandbox, Mock(), AsyncMock(return_value=sandbox))
+    monkeypatch.setattr(files, "upload", upload)
+    await files.copy_to(Mock(), ["/a.key"], "/b.txt", Owner(), "base", exclude=Patterns([pattern]))
+    assert found == names

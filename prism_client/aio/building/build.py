@@ -171,7 +171,7 @@ class _Build:
         self._built: dict[int, StageBuilder] = {}
         #: The digest of each image in the cluster, by reference.
         self._stored_digests: dict[str, str] = {}
-        #: The key of the last instruction of each stage.
+        #: The key of the last instruction of each stage, if all its instructions have keys.
         self._keys: dict[int, str] = {}
         #: A sandbox for each image that `--from` names, by image name.
         self._images: dict[str, AsyncSandbox] = {}
@@ -231,7 +231,10 @@ class _Build:
                 and time.monotonic() - last_cached_s > SLOW_S
             ):
                 self.say(f"{title} keeping the files for later builds\n")
-                await self.commit(builder, cache.reference(keys[number]))
+                try:
+                    await self.commit(builder, cache.reference(keys[number]))
+                except PrismError as error:
+                    self.say(f"{title} the files are not kept: {error.message}\n")
                 last_cached_s = time.monotonic()
         return builder
 
@@ -246,6 +249,8 @@ class _Build:
     async def _replace_sandbox(self, builder: StageBuilder, options: SandboxOptions) -> None:
         """Continue a stage in a copy of its sandbox that has additional options."""
         old_sandbox = builder.sandbox
+        if volumes := self._sandbox_options.get("volumes"):
+            options = {**options, "volumes": {**volumes, **options.get("volumes", {})}}
         if builder.is_isolated:
             options = {**options, "allow": (), "allow_dns": (), "downloads": "direct"}
         builder.files.sandbox = await self._fork(builder, options)
@@ -261,20 +266,20 @@ class _Build:
     ) -> list[str]:
         """Return the cache key of the start of a stage, and the cache keys of its instructions.
 
-        The list ends before an instruction that cannot be performed.
+        The list ends before an instruction that has no key. It is empty if the parent has none.
         """
-        if stage.parent is not None:
-            key = self._keys[id(stage.parent)]
-        else:
+        if stage.parent is None:
             key = hashlib.sha256(json.dumps(builder.image, sort_keys=True).encode()).hexdigest()
+        elif not (key := self._keys.get(id(stage.parent), "")):
+            return []
+        if variables := self._sandbox_options.get("env"):
+            key = hashlib.sha256(json.dumps([key, sorted(variables.items())]).encode()).hexdigest()
         # A cached step downloads nothing, so a new recording would lack the step's downloads.
         if recording := parse_downloads(self._sandbox_options.get("downloads", "")).recording:
             key = hashlib.sha256(f"{key} {recording}".encode()).hexdigest()
         keys = [key]
         images, _ = await list_images(self._connection)
         self._stored_digests = {name: image.digest for image in images for name in image.references}
-        # Later stages must not use this key if the list ends early.
-        self._keys[id(stage)] = uuid.uuid4().hex
         with suppress(PrismError, OSError, ValueError):
             for step in steps:
                 keys.append(await self._next_key(keys[-1], step, builder))
@@ -298,6 +303,8 @@ class _Build:
         """Return the key of a stage, or the name and the digest of an image."""
         stage = self._find_stage(name)
         if stage is not None:
+            if id(stage) not in self._keys:
+                raise ClientError(f"the stage {name} may have changed")
             return self._keys[id(stage)]
         image = str(parse_image(name))
         return f"{image} {self._digests.setdefault(name, self._stored_digests.get(image, ''))}"

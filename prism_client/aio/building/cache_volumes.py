@@ -77,7 +77,7 @@ class CacheVolumes:
         request = pb.GetSandboxRequest(sandbox=files.sandbox.id)
         try:
             sandbox = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-            # One cache can only be at one path. A second one with the same id gets no volume.
+            # A volume can be at only one path. Of the caches with the same id, the last gets it.
             paths = {
                 _name(sandbox.node_id, cache_id(options, path)): path
                 for path, options in list(wanted.items())[:_VOLUMES_MAX]
@@ -113,8 +113,9 @@ class CacheVolumes:
         return {path: name in new for name, path in paths.items()}
 
     async def _create(self, node_id: str, names: set[str]) -> tuple[set[str], set[str]]:
-        """Create the missing volumes. Return their names, and the names of unused volumes.
+        """Create the missing volumes. Return the names of the new and of the unused volumes.
 
+        A volume is new until a sandbox has been placed with it, even if an earlier build made it.
         The oldest caches on the node are removed if there are too many.
         """
         volumes = AsyncVolumes(self._connection)
@@ -136,7 +137,8 @@ class CacheVolumes:
                 await volumes.delete(old)
         for name in missing:
             await volumes.create(name, size=_SIZE_BYTES)
-        return missing, {each.name for each in unused if each.name in names}
+        new = names - {each.name for each in existing if each.node_id}
+        return new, {each.name for each in unused if each.name in names}
 
 
 def cache_id(options: Mapping[str, str], path: str) -> str:
@@ -159,9 +161,12 @@ async def _lock(sandbox: AsyncSandbox, path: str, stack: AsyncExitStack) -> None
     command = ("flock", path, *_LOCK)
     process = await sandbox.start_exec(command, cwd="/", user="0", stdin=True, on_disconnect="kill")
     await stack.enter_async_context(process)
-    async for _ in process:
-        return
-    raise PrismError(f"--mount: {path} cannot be locked: {(await process.wait()).stderr}")
+    problem = ""
+    async for output in process:
+        if output.stream == "stdout":
+            return
+        problem = problem or output.data.decode(errors="replace").strip()
+    raise PrismError(f"--mount: {path} cannot be locked: {problem}")
 
 
 async def _empty_if_full(sandbox: AsyncSandbox, path: str) -> None:
@@ -176,5 +181,5 @@ async def _empty_if_full(sandbox: AsyncSandbox, path: str) -> None:
         "0",
     )
     if parse_integer(percent) >= _FULL_PERCENT:
-        for each in await sandbox.files.list(path):
-            await sandbox.files.remove(each.path, recursive=True)
+        # There can be too many files to list. The directory stays, because it is a mount point.
+        await sandbox.exec(["rm", "-rf", path], cwd="/", user="0")
