@@ -9,6 +9,7 @@ from prism.secret.v1 import secret_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import SecretInfo
 from prism_client.aio.options import check_list, check_text
+from prism_contract.errors import InvalidArgumentError
 
 
 class AsyncSecrets:
@@ -77,4 +78,7 @@ def _check_value(value: object) -> str:
     """Like `check_text`, but the error does not show the secret."""
     if not isinstance(value, str):
         raise TypeError(f"value: must be text, not {type(value).__name__}")
-    return check_text("value", value)
+    try:
+        return check_text("value", value)
+    except InvalidArgumentError:
+        raise InvalidArgumentError("value: it cannot be encoded in UTF-8", field="value") from None

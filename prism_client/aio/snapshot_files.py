@@ -52,8 +52,9 @@ async def _stream(
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of a call. Without `reset`, it is retried only before the first one."""
     reconnection = Reconnection(connection, on_sandbox=True)
-    has_begun = False
+    furthest = 0
     while True:
+        received = 0
         # The node may first have to scan a sandbox, or to fetch a snapshot.
         responses: Any = connection.stream(
             method, request, idle_timeout_s=_timeout_s(connection), attempts=reconnection.attempts
@@ -61,11 +62,14 @@ async def _stream(
         try:
             async with aclosing(responses):
                 async for response in responses:
-                    has_begun = True
+                    received += 1
+                    if received > furthest:
+                        furthest = received
+                        reconnection.reset()  # a later outage gets its own timeout
                     yield response
             return
         except PrismError as error:
-            if has_begun and reset is None:
+            if furthest and reset is None:
                 raise
             await reconnection.wait(error)
             if reset is not None:

@@ -184,10 +184,12 @@ class AsyncImages:
             raise InvalidArgumentError("images: must be a list of references", field="images")
         if not 1 <= jobs <= JOBS_MAX:
             raise InvalidArgumentError(f"jobs: must be 1 to {JOBS_MAX}", field="jobs")
+        if (disk_bytes := to_bytes("disk", disk)) < 0:
+            raise InvalidArgumentError("disk: must not be negative", field="disk")
         return await warm_images(
             self._connection,
             [check_text("images", each) for each in images],
-            disk_bytes=to_bytes("disk", disk),
+            disk_bytes=disk_bytes,
             jobs=jobs,
             node_selector=check_texts("node_selector", node_selector) or {},
             on_result=on_result or (lambda _: None),

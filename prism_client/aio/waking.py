@@ -82,7 +82,7 @@ async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
         PrismError: The sandbox does not start running again.
     """
     if sandbox.state != READY and await wake(connection, sandbox):
-        if sandbox.reason == "RESUME_FAILED":  # this reason is from an earlier attempt
+        if sandbox.reason in ("PAUSE_FAILED", "RESUME_FAILED"):  # from an earlier attempt
             sandbox = await get_latest(connection, sandbox)
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))
 

@@ -17,6 +17,7 @@ from prism_client.compat import TaskGroup
 from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_image
+from prism_contract.names import NODE_LABEL
 
 #: Default number of concurrent pulls. Registries limit the pulls of one client.
 JOBS: Final = 8
@@ -102,7 +103,7 @@ async def _find_nodes(
         async for page in pages
         for node in page.nodes
         if node.state == node_pb2.NODE_STATE_READY and node.pulls_images and not node.cordoned
-        if all(node.labels.get(key) == value for key, value in selector.items())
+        if selector.items() <= {**node.labels, NODE_LABEL: node.id}.items()
     ]
     semaphore = asyncio.Semaphore(_CONCURRENT_QUERIES_MAX)
 

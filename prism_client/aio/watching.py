@@ -145,13 +145,19 @@ async def wait_until(
                     return sandbox
                 if wanted == PAUSED and sandbox.state == SAVED:
                     return sandbox
+                if sandbox.state in _STARTING:
+                    starting_from = ()
                 if sandbox.state in _END_STATES and sandbox.state not in starting_from:
                     raise _wrong_end(sandbox)
         except RemoteError as error:
             if error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED:
                 if not has_more_time:
                     latest = await get_latest(connection, sandbox)
-                    raise wait_timeout(limit_s, latest, wanted) from None
+                    if latest.state != wanted:
+                        raise wait_timeout(limit_s, latest, wanted) from None
+                    latest.region = region
+                    on_change(latest)
+                    return latest
                 deadline = Deadline(limit_s)
                 has_more_time = False
             elif error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
