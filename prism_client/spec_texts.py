@@ -233,7 +233,7 @@ def parse_mount(text: str) -> pb.Mount:
     Raises:
         InvalidArgumentError: The text has another form.
     """
-    if re.match(r"(\.{0,2}|~)/[^:]*:/", text):
+    if re.match(r"(\.{1,2}|~|(\.{0,2}|~)/[^:]*):/", text):
         raise InvalidArgumentError(
             f"{shorten(text)}: sandboxes run on other machines, and cannot mount a directory of "
             "this one: import it with `prismctl image import --dir DIRECTORY NAME`, and mount NAME",

@@ -92,7 +92,7 @@ class Parser:
                 documents.append(document)
         except (yaml.YAMLError, ValueError, RecursionError) as error:
             raise ComposeError(str(error)) from None
-        return documents or [Document()]
+        return documents or [Document({})]
 
     def count(self, values: int, where: str) -> None:
         """Count values towards the limit.

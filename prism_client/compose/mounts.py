@@ -1,5 +1,6 @@
 """Reads the volumes, secrets and configs of a service."""
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -57,12 +58,15 @@ class Mounts:
             settings = expect_mapping(entry.get("volume") or {}, f"{where}.volume")
             check_keys(settings, {"nocopy"}, f"{where}.volume.")
             modes = ["nocopy"] if to_flag(settings.get("nocopy")) else []
+            is_nested = any(target.startswith(f"{each['target']}/") for each in entries)
             if kind == "bind":
                 self._add_bind(entry["source"], target, is_read_only, where)
             elif kind == "image":
                 self._add_image(to_text(source), target, entry.get("image") or {}, where)
             elif kind == "tmpfs":
                 self.warnings.append(f"{where}: {target} is an ordinary directory, and not a tmpfs")
+                if is_nested:
+                    self.mounts.append(f"{target}:nocopy")
             elif kind != "volume":
                 raise ComposeError(f"{where}.type: {kind} is not supported")
             elif source:
@@ -75,11 +79,7 @@ class Mounts:
                 self.volumes[name] = _with_modes(target, [*modes, "ro"] if is_read_only else modes)
             # An anonymous volume needs a mount only if it has modes or is below another mount.
             # Otherwise the sandbox's own writable directory has the same effect.
-            elif (
-                modes
-                or is_read_only
-                or any(target.startswith(f"{each['target']}/") for each in entries)
-            ):
+            elif modes or is_read_only or is_nested:
                 self.mounts.append(_with_modes(target, [*modes, "seal"] if is_read_only else modes))
 
     def _add_image(self, image: str, target: str, settings: Any, where: str) -> None:
@@ -93,13 +93,15 @@ class Mounts:
         path = source.path
         if path.name in ("docker.sock", "podman.sock"):
             raise ComposeError(f"{where}: {source.text}: a sandbox cannot control Docker")
-        if path.exists() and not path.is_dir():
+        # `Path.exists` raises an error below a directory that the user cannot enter.
+        exists = os.path.exists(path)
+        if exists and not path.is_dir():
             self._add_file(CopiedFile(source.inside(where), target), is_read_only, where)
         else:
             self.directories[target] = path
             self.mounts.append(f"{target}:nocopy,seal" if is_read_only else f"{target}:nocopy")
-            if not path.exists() or not (source.is_inside or is_read_only):
-                reason = "is outside of the project" if path.exists() else "does not exist"
+            if not exists or not (source.is_inside or is_read_only):
+                reason = "is outside of the project" if exists else "does not exist"
                 self.warnings.append(
                     f"{where}: {source.text} {reason}: the sandbox gets an empty "
                     "directory, and its changes stay there"

@@ -54,7 +54,7 @@ def read_project(
         known = os.environ if variables is None else variables
         return parse_project(texts, files[0].parent, known, name=name, profiles=profiles)
     except ComposeError as error:
-        raise ComposeError(f"{files[0]}: {error.message}") from None
+        raise ComposeError(f"{' or '.join(map(str, files))}: {error.message}") from None
 
 
 def _find_files(path: Path) -> list[Path]:

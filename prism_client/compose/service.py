@@ -16,6 +16,7 @@ from prism_client.compose.values import (
     to_count,
     to_flag,
     to_list,
+    to_pairs,
     to_seconds,
     to_text,
 )
@@ -204,13 +205,13 @@ class ServiceReader:
     def _read_options(self, values: Mapping[str, Any], where: str) -> dict[str, Any]:
         options: dict[str, Any] = {"env": _with_values(values["environment"])}
         cpus, memory, pids, reserved = self._read_limits(values, where)
-        if reserved.get("cpus"):
-            options["reserved_cpu"] = to_text(reserved["cpus"])
+        if cores := _to_cores(reserved.get("cpus")):
+            options["reserved_cpu"] = cores
         if reserved.get("memory"):
             field = f"{where}deploy.resources.reservations.memory"
             options["reserved_memory"] = to_bytes(reserved["memory"], field)
-        if cpus:
-            options["cpu"] = to_text(cpus)
+        if cores := _to_cores(cpus):
+            options["cpu"] = cores
         if memory:
             options["memory"] = to_bytes(memory, f"{where}mem_limit")
         if pids and to_count(pids, f"{where}pids_limit") > 0:
@@ -233,19 +234,9 @@ class ServiceReader:
             raise ComposeError(f"{where}runtime: {runtime} is not supported: use runc or runsc")
         if _RUNTIMES[runtime]:
             options["runtime"] = _RUNTIMES[runtime]
-        prism_options = expect_mapping(values.get("x-prism") or {}, f"{where}x-prism")
-        if unknown := set(prism_options) - PRISM_OPTIONS:
-            known = ", ".join(sorted(PRISM_OPTIONS))
-            raise ComposeError(
-                f"{where}x-prism: no option {', '.join(sorted(unknown))}; there are {known}"
-            )
-        if "wake_on_request" in prism_options:
-            prism_options = prism_options | {
-                "wake_on_request": to_flag(prism_options["wake_on_request"])
-            }
+        prism_options = _read_prism_options(values.get("x-prism"), f"{where}x-prism")
         if gpus and "devices" in prism_options:
-            others = expect_mapping(prism_options["devices"] or {}, f"{where}x-prism.devices")
-            prism_options = prism_options | {"devices": {GPU: gpus, **others}}
+            prism_options["devices"] = {GPU: gpus, **prism_options["devices"]}
         return {**options, **prism_options}
 
     def _read_privileges(self, values: Mapping[str, Any], where: str) -> bool:
@@ -307,7 +298,7 @@ class ServiceReader:
     def _read_gpus(self, values: Mapping[str, Any], where: str) -> int:
         """Return the number of reserved GPUs. `_read_limits` has validated the parent keys."""
         resources = (values.get("deploy") or {}).get("resources") or {}
-        where = f"{where}deploy.resources.reservations.devices"
+        where += "gpus" if values.get("gpus") else "deploy.resources.reservations.devices"
         total = 0
         devices = expect_list((resources.get("reservations") or {}).get("devices"), where)
         short = [{}] if values.get("gpus") == "all" else expect_list(values.get("gpus"), where)
@@ -348,6 +339,40 @@ class ServiceReader:
         directory = context.inside(f"{where}.context")
         file = context.join(values.get("dockerfile") or "Dockerfile").inside(f"{where}.dockerfile")
         return Build(directory, file, to_text(values.get("target")), _with_values(values["args"]))
+
+
+def _to_cores(value: Any) -> str:
+    """Return a number of cores as a text; empty for 0, which means that there is no limit."""
+    text = to_text(value or None)
+    return text if text.strip("0.") else ""
+
+
+def _read_prism_options(given: Any, where: str) -> dict[str, Any]:
+    """Return `x-prism` with the types of the SDK. A value from a variable is always a text."""
+    values = expect_mapping(given or {}, where)
+    if unknown := set(values) - PRISM_OPTIONS:
+        known = ", ".join(sorted(PRISM_OPTIONS))
+        raise ComposeError(f"{where}: no option {', '.join(sorted(unknown))}; there are {known}")
+    options: dict[str, Any] = {}
+    for key, value in values.items():
+        place = f"{where}.{key}"
+        if key in ("allow", "allow_dns", "secrets"):
+            options[key] = to_list(value or [], place)
+        elif key == "public_ports":
+            options[key] = [to_count(each, place) for each in to_list(value or [], place)]
+        elif key == "mark_port":
+            options[key] = to_count(value or 0, place)
+        elif key == "devices":
+            counts = expect_mapping(value or {}, place)
+            options[key] = {kind: to_count(count, place) for kind, count in counts.items()}
+        elif key == "node_selector":
+            options[key] = {name: each or "" for name, each in to_pairs(value, place).items()}
+        elif key == "wake_on_request":
+            options[key] = to_flag(value)
+        elif value is not None:
+            is_number = type(value) is int and key not in ("downloads", "runtime")
+            options[key] = value if is_number else to_text(value)
+    return options
 
 
 def _with_values(pairs: Mapping[str, str | None]) -> dict[str, str]:

@@ -238,7 +238,8 @@ def test_reserved_gpus_become_devices(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "the file: must have keys"),
+        ("", "services: there is none"),
+        ("---", "the file: must have keys"),
         ("services: {}", "services: there is none"),
         ("services: {a: {image: b}}\nmodels: {c: {model: d}}", "models: not supported"),
         ("services: {a: {image: b, secrets: [c]}}\nsecrets: {c: {file: link}}", "link: is outside"),
@@ -578,3 +579,46 @@ async def test_a_service_that_must_complete_need_not_pass_the_check_of_its_image
     web = Service("web", "app", depends_on={"migrate": "service_completed_successfully"})
     await start.start_project(Mock(), Project("shop", (Service("migrate", "app"), web)), {})
     assert [call.args[1] for call in healthy.call_args_list] == [web]
+
+
+def test_an_override_file_may_have_only_comments(directory: Path) -> None:
+    (directory / "compose.override.yaml").write_text("# services: {web: {user: b}}\n")
+    assert read_one(directory, "user: a").user == "a"
+
+
+def test_an_error_names_the_override_file_too(directory: Path) -> None:
+    (directory / "compose.override.yaml").write_text("services: [")
+    with pytest.raises(ComposeError, match=r"compose\.override\.yaml: while parsing"):
+        read_one(directory, "user: a")
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ('cpus: "${CPUS:-0}"', {}),
+        ('deploy: {resources: {limits: {cpus: "0.0"}, reservations: {cpus: "0"}}}', {}),
+        ('x-prism: {mark_port: "${PORT:-80}"}', {"mark_port": 80}),
+        ('x-prism: {public_ports: ["${PORT:-80}", 81]}', {"public_ports": [80, 81]}),
+        ('x-prism: {devices: {a/b: "${COUNT:-2}"}}', {"devices": {"a/b": 2}}),
+        ("x-prism: {node_selector: {gpu: true}}", {"node_selector": {"gpu": "true"}}),
+        ("x-prism: {allow_dns: pypi.org, allow: }", {"allow_dns": ["pypi.org"], "allow": []}),
+        ("x-prism: {priority: , history: 0}", {"history": 0}),
+    ],
+)
+def test_options_get_the_types_of_the_sdk(
+    directory: Path, line: str, options: dict[str, Any]
+) -> None:
+    assert read_one(directory, line).options == {"env": {}, **options}
+
+
+def test_a_tmpfs_below_a_read_only_mount_is_writable(directory: Path) -> None:
+    service = read_one(directory, "volumes: ['./conf:/app:ro', {type: tmpfs, target: /app/tmp}]")
+    assert service.options["mounts"] == ["/app:nocopy,seal", "/app/tmp:nocopy"]
+
+
+async def test_all_services_get_the_history_of_the_project(monkeypatch: pytest.MonkeyPatch) -> None:
+    create = AsyncMock(return_value=())
+    monkeypatch.setattr(start, "start_sandbox", create)
+    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    await start.start_project(Mock(), Project("shop", (Service("web", "host"),)), {"history": 60})
+    assert create.call_args.args[1].spec.history.seconds == 60

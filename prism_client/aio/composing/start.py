@@ -44,7 +44,7 @@ from prism_contract.names import NODE_LABEL
 #: Labels of all sandboxes of a project.
 PROJECT_LABEL: Final = "compose"
 SERVICE_LABEL: Final = "compose-service"
-_PROJECT_OPTIONS: Final = frozenset({"labels", "ttl", "idle_timeout", "start_timeout"})
+_PROJECT_OPTIONS: Final = frozenset({"labels", "ttl", "idle_timeout", "start_timeout", "history"})
 
 
 async def start_project(
@@ -61,7 +61,8 @@ async def start_project(
     Args:
         connection: The connection to the cluster.
         project: The services.
-        options: Options of all sandboxes: `labels`, `ttl`, `idle_timeout`, `start_timeout`.
+        options: Options of all sandboxes: `labels`, `ttl`, `idle_timeout`, `start_timeout` and
+            `history`.
         on_output: Called with the output of builds.
         on_create: Called with the id of each new sandbox, which may still wait for a node.
         before_command: Called with the name and the sandbox of each service, after its files are
