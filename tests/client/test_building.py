@@ -298,7 +298,7 @@ class Builds:
     async def _call(self, _: object, request: object, *_timeout_s: float) -> Mock:
         if isinstance(request, CommitSandboxRequest):
             if request.image != "built:1" and not self.has_room_for_cache:
-                raise PrismError("the quota is used up")
+                raise PrismError("the quota is used up", reason="QUOTA_EXCEEDED")
             self.stored.append(request.image)
         return Mock(config_json="{}")
 

@@ -62,6 +62,8 @@ _FROM_ATTEMPTS: Final = 3
 _SHOW_DURATION_AFTER_S: Final = 1.0
 #: Default timeout of a RUN command. A command that runs longer probably hangs.
 _RUN_TIMEOUT_S: Final = 2 * 3600.0
+#: If a cached image is refused for these reasons, the build continues without it.
+_NO_ROOM_REASONS: Final = ("IMAGE_DISK_FULL", "QUOTA_EXCEEDED")
 #: The results of instructions that took longer than this are cached for later builds.
 SLOW_S = 5.0
 
@@ -234,6 +236,8 @@ class _Build:
                 try:
                     await self.commit(builder, cache.reference(keys[number]))
                 except PrismError as error:
+                    if error.reason not in _NO_ROOM_REASONS:
+                        raise
                     self.say(f"{title} the files are not kept: {error.message}\n")
                 last_cached_s = time.monotonic()
         return builder
