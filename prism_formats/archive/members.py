@@ -32,6 +32,8 @@ class _Content:
         self._position = 0
         #: The number of bytes that may still be read for the next headers or the next file.
         self.left_bytes = HEADER_BYTES_MAX
+        #: The result of the last `read`.
+        self.last_read = b""
 
     def tell(self) -> int:
         return self._position
@@ -53,7 +55,8 @@ class _Content:
         while size and (data := self._read(size)):
             pieces.append(data)
             size -= len(data)
-        return b"".join(pieces)
+        self.last_read = b"".join(pieces)
+        return self.last_read
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
@@ -91,6 +94,9 @@ def read_members(
             content.left_bytes = HEADER_BYTES_MAX + member.size
             yield archive, member
             content.left_bytes = HEADER_BYTES_MAX
+        # `tarfile` takes a damaged header for the end of the archive.
+        if any(content.last_read):
+            raise ValueError("a header is damaged")
 
 
 def check_archive(file: IO[bytes], size_bytes_max: int) -> None:

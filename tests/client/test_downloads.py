@@ -24,6 +24,8 @@ class Server(BaseHTTPRequestHandler):
         answers = {"/file": (200, b"content"), "/moved": (302, b""), "/out": (302, b"")}
         answers |= {"/?file": answers["/file"], "/%C3%BC%20%25": answers["/file"]}
         status, body = answers.get(self.path.removesuffix("?undated"), (404, b""))
+        if self.path == "/private" and self.headers["Authorization"] == "Basic bWU6YUBi":
+            status, body = answers["/file"]
         self.send_response(status)
         if status == 302:
             self.send_header("Location", "/file" if self.path == "/moved" else "http://10.0.0.1/")
@@ -124,6 +126,7 @@ def test_a_clone_checks_its_commit_and_ignores_the_repository_of_the_user(
     network = parse_network(["9.9.9.9"], [])
     (tmp_path / "link").symlink_to(".")
     assert clone("https://9.9.9.9/a.git#:link", tmp_path, network, "abc", keep_git=True) == tmp_path
+    assert git.call_args.kwargs["umask"] == 0o022
     assert "GIT_DIR" not in git.call_args.kwargs["env"]
     assert not Path(git.call_args.kwargs["env"]["HOME"]).is_dir()
     with pytest.raises(ClientError, match="it has the commit abc123"):
@@ -132,3 +135,24 @@ def test_a_clone_checks_its_commit_and_ignores_the_repository_of_the_user(
     with pytest.raises(ClientError, match="cancelled"):
         clone("https://9.9.9.9/a.git", tmp_path, network, keep_git=True, stop=stop)
     process.kill.assert_called_once()
+
+
+def test_the_password_in_an_address_is_sent(url: str, tmp_path: Path) -> None:
+    address = url.replace("//", "//me:a%40b@") + "/private"
+    download(address, tmp_path / "file", parse_network([], ["localhost"]), DIGEST)
+
+
+@pytest.mark.usefixtures("url")
+@pytest.mark.parametrize("why", ["cancelled", "more than"])
+def test_a_download_can_end_while_it_waits_for_the_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    stop = threading.Event()
+    if why == "cancelled":
+        stop.set()
+    else:
+        monkeypatch.setattr(module, "TIME_MAX_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"http://localhost:{silent.getsockname()[1]}/"
+        with pytest.raises(ClientError, match=why):
+            download(address, tmp_path / "file", parse_network([], ["localhost"]), stop=stop)

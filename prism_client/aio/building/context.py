@@ -51,9 +51,12 @@ class Context:
         ignore = specific if specific.is_file() else root / ".dockerignore"
         resolve_local(ignore)
         try:
-            lines = ignore.read_text(encoding="utf-8-sig").splitlines() if ignore.is_file() else []
-        except (OSError, UnicodeError) as error:
+            text = ignore.read_text("utf-8-sig", "surrogateescape") if ignore.is_file() else ""
+        except OSError as error:
             raise ClientError(f"{ignore}: {error}") from None
+        if "\0" in text:
+            raise ClientError(f"{ignore}: it has null bytes: save it as UTF-8")
+        lines = text.splitlines()
         self._ignored = Patterns(line for line in lines if not line.startswith("#"))
 
     def is_ignored(self, path: str) -> bool:
@@ -120,9 +123,23 @@ class Context:
 
     def _is_included(self, path: Path) -> bool:
         """Return whether a file, or anything in a directory, is not excluded by .dockerignore."""
-        if path == self._root or not self.is_ignored(path.relative_to(self._root).as_posix()):
+        if not self._ignores(path):
             return True
         return not path.is_symlink() and any(self.walk(Source("", path)))
+
+    def _ignores(self, path: Path) -> bool:
+        """Like `is_ignored`, for a path on this machine. Downloaded files are never ignored."""
+        is_inside = path != self._root and path.is_relative_to(self._root)
+        return is_inside and self.is_ignored(path.relative_to(self._root).as_posix())
+
+    def _list(self, directory: Path) -> list[Path]:
+        """Return the entries of a directory. As in Docker, an ignored one may be unreadable."""
+        try:
+            return sorted(directory.iterdir())
+        except PermissionError:
+            if self._ignores(directory):
+                return []
+            raise
 
     def walk(self, source: Source, exclude: Patterns | None = None) -> Iterator[Source]:
         """Yield a source with everything below it, without ignored files.
@@ -142,12 +159,9 @@ class Context:
         if source.name.count("/") > _DEPTH_MAX:
             raise ClientError(f"{shorten(source.name)}: more than {_DEPTH_MAX} nested directories")
         if source.content.is_dir():
-            for path in sorted(source.content.iterdir()):
-                # Downloaded files are elsewhere, and none of them is ignored.
-                is_inside = path.is_relative_to(self._root)
+            for path in self._list(source.content):
                 name = f"{source.name}/{path.name}".lstrip("/")
-                ignored = is_inside and self.is_ignored(path.relative_to(self._root).as_posix())
-                ignored = ignored or (exclude is not None and exclude.match(name))
+                ignored = self._ignores(path) or (exclude is not None and exclude.match(name))
                 is_directory = path.is_dir() and not path.is_symlink()
                 # A file in an ignored directory can be included again.
                 has_exceptions = self._ignored.has_exceptions or (
@@ -183,7 +197,8 @@ def path_with_parents(pattern: str, path: str) -> str:
     """
     before, pivot, _ = pattern.partition("/./")
     parts = [part for part in path.split("/") if part not in ("", ".")]
-    left_out = [part for part in before.split("/") if part not in ("", ".")] if pivot else []
+    start = posixpath.normpath(f"/{before}") if pivot else ""
+    left_out = [part for part in start.split("/") if part]
     return "/".join(parts[len(left_out) :])
 
 

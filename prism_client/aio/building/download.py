@@ -4,8 +4,10 @@ A Dockerfile may be hostile, and this machine may reach hosts that sandboxes mus
 download may use only the addresses that the build's sandboxes may connect to. All functions block.
 """
 
+import base64
 import hashlib
 import http.client
+import io
 import ipaddress
 import os
 import shutil
@@ -14,13 +16,13 @@ import ssl
 import string
 import subprocess
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from threading import Event
-from typing import Final
-from urllib.parse import SplitResult, quote, urljoin, urlsplit
+from typing import Any, Final, cast
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -36,9 +38,9 @@ TIME_MAX_S: Final = 900.0
 _IDLE_MAX_S: Final = 60.0
 #: A download fails if this many requests in a row are redirected.
 _REDIRECTS_MAX: Final = 10
-#: The limits for size and time are checked after each read of at most this size.
+#: The limit for the size is checked after each read of at most this size.
 _READ_BYTES: Final = 1 << 20
-#: A clone notices its cancellation within this time.
+#: A download or a clone notices its cancellation within this time.
 _STOP_CHECK_S: Final = 0.1
 _PORTS: Final = {"http": 80, "https": 443}
 _CHECKSUM_PREFIX: Final = "sha256:"
@@ -72,19 +74,21 @@ def download(
     if checksum and not checksum.startswith(_CHECKSUM_PREFIX):
         raise ClientError(f"--checksum={checksum}: use sha256:DIGEST")
     end_s = time.monotonic() + TIME_MAX_S
+
+    def check() -> None:
+        if stop is not None and stop.is_set():
+            raise ClientError(f"{url}: the download was cancelled")
+        if time.monotonic() > end_s:
+            raise ClientError(f"{url}: more than {TIME_MAX_S / 60:.0f} min")
+
     try:
-        response = _open(url, network)
         digest = hashlib.sha256()
         size = 0
-        with response, target.open("wb") as file:
+        with _open(url, network, check) as response, target.open("wb") as file:
             while data := response.read1(_READ_BYTES):
-                if stop is not None and stop.is_set():
-                    raise ClientError(f"{url}: the download was cancelled")
                 size += len(data)
-                if size > SIZE_MAX_BYTES or time.monotonic() > end_s:
-                    raise ClientError(
-                        f"{url}: more than {SIZE_MAX_BYTES >> 30} GiB or {TIME_MAX_S / 60:.0f} min"
-                    )
+                if size > SIZE_MAX_BYTES:
+                    raise ClientError(f"{url}: more than {SIZE_MAX_BYTES >> 30} GiB")
                 digest.update(data)
                 file.write(data)
         if response.length:
@@ -197,6 +201,7 @@ def _run_git(
         stderr=subprocess.PIPE,
         text=True,
         errors="replace",
+        umask=0o022,  # the permissions in the image must not depend on the user's umask
     ) as git:
         while not stop.is_set() and time.monotonic() < end_s:
             with suppress(subprocess.TimeoutExpired):
@@ -208,28 +213,70 @@ def _run_git(
     raise ClientError("cancelled" if stop.is_set() else f"timed out after {TIME_MAX_S:g} s")
 
 
-def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
-    """Return the response of a server, after following all redirects."""
+class _Receiver(io.RawIOBase):
+    """Reads a socket for `http.client`, and calls `check` before each read and while it waits.
+
+    Otherwise a server could hold a download forever, for example with endless headers.
+    """
+
+    def __init__(self, peer: socket.socket, check: Callable[[], None]) -> None:
+        self._peer = peer
+        self._check = check
+        peer.settimeout(_STOP_CHECK_S)
+
+    def makefile(self, _mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        end_s = time.monotonic() + _IDLE_MAX_S
+        while time.monotonic() < end_s:
+            self._check()
+            with suppress(TimeoutError):
+                return self._peer.recv_into(buffer)
+        raise TimeoutError("timed out")
+
+
+@contextmanager
+def _request(
+    parts: SplitResult, address: str, check: Callable[[], None]
+) -> Iterator[http.client.HTTPResponse]:
+    """Send one request, and yield the response."""
+    query = f"?{parts.query}" if parts.query else ""
+    path = quote((parts.path or "/") + query, safe=string.punctuation)
+    headers = {"Host": parts.netloc.rpartition("@")[2], "User-Agent": "prism"}
+    if parts.username is not None:
+        credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+        headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+    with ExitStack() as stack:
+        peer = stack.enter_context(socket.create_connection((address, _port(parts)), _IDLE_MAX_S))
+        if parts.scheme == "https":
+            context = ssl.create_default_context()
+            peer = stack.enter_context(context.wrap_socket(peer, server_hostname=parts.hostname))
+        connection = http.client.HTTPConnection(address, _port(parts))
+        connection.sock = peer
+        connection.request("GET", path, headers=headers)
+        with http.client.HTTPResponse(cast("socket.socket", _Receiver(peer, check))) as response:
+            response.begin()
+            yield response
+
+
+@contextmanager
+def _open(
+    url: str, network: pb.Network, check: Callable[[], None]
+) -> Iterator[http.client.HTTPResponse]:
+    """Yield the response of a server, after following all redirects."""
     for _ in range(_REDIRECTS_MAX):
         parts = urlsplit(url)
         if parts.scheme not in _PORTS or not parts.hostname:
             raise ClientError(f"{shorten(url)}: use http:// or https://")
-        address = _find_address(parts, network)
-        plain = socket.create_connection((address, _port(parts)), timeout=_IDLE_MAX_S)
-        connection = http.client.HTTPConnection(parts.hostname, _port(parts))
-        connection.sock = plain
-        if parts.scheme == "https":
-            context = ssl.create_default_context()
-            connection.sock = context.wrap_socket(plain, server_hostname=parts.hostname)
-        query = f"?{parts.query}" if parts.query else ""
-        path = quote((parts.path or "/") + query, safe=string.punctuation)
-        host = parts.netloc.rpartition("@")[2]
-        connection.request("GET", path, headers={"Host": host, "User-Agent": "prism"})
-        response = connection.getresponse()
-        if response.status == http.HTTPStatus.OK:
-            return response
+        with _request(parts, _find_address(parts, network), check) as response:
+            if response.status == http.HTTPStatus.OK:
+                yield response
+                return
         location = response.headers.get("Location")
-        connection.close()
         if response.status not in (301, 302, 303, 307, 308) or not location:
             raise ClientError(f"{url}: the server answered {response.status} {response.reason}")
         # `http.client` decodes headers as Latin-1.

@@ -120,6 +120,8 @@ class StageFiles:
                     place = posixpath.join(target, path_with_parents(source, found_path))
                 if (await resolve(sandbox, found_path)).type == "directory":
                     directory = await self.make_directories(place, Owner(*owner[:2]))
+                elif exclude and exclude.match(posixpath.basename(found_path)):
+                    continue
                 else:
                     directory, name = await self.place(place, owner)
                     name = name or posixpath.basename(found_path)
@@ -139,7 +141,8 @@ class StageFiles:
                         owner if is_owned else None,
                         owner.mode,
                         is_root=found == "/",
-                        exclude=exclude,
+                        # The name of a single file in the archive is its new name.
+                        exclude=None if request.name else exclude,
                     )
 
                 await self.upload(directory, read, run)

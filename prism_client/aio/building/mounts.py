@@ -49,7 +49,7 @@ async def mount_all(
         options = {name: expand(text, environment, step.escape) for name, text in mount.items()}
         target = options.get("target", "")
         if options["type"] == "secret":
-            options.setdefault("id", options.get("source") or posixpath.basename(target))
+            options["id"] = options.get("id") or options.get("source") or posixpath.basename(target)
             if not target and not options.get("env"):
                 target = f"{_SECRETS}/{posixpath.basename(options['id'])}"
         if target:
@@ -174,7 +174,9 @@ class _Mounts:
             await self._files.upload(parent, lambda: pack_directories(name, owner))
         if options.get("from"):
             source = options.get("source") or "/"
-            await self._files.copy_to(self._step, [source], target, Owner(), options["from"])
+            await self._files.copy_to(
+                self._step, [source], target, Owner(), options["from"], is_owned=False
+            )
 
     async def _move_aside(self, target: str) -> None:
         """Move the existing file or directory at a path aside until the command has ended."""

@@ -381,7 +381,7 @@ class StageBuilder:
                 await self.files.send_source(Source("", found), target, owner, exclude)
                 return
             name = posixpath.basename(unquote(urlsplit(url).path))
-            if not name and target.endswith("/"):
+            if not name and not (await self.files.place(target, owner))[1]:
                 raise step.error(f"{url} has no file name: add one to the destination")
             await run_in_thread(download, url, path, self._network, checksum, stop, stop=stop.set)
             await self._add_file(step, Source(name, path), target, owner, unpacks=False)

@@ -8,7 +8,7 @@ from typing import Final
 from prism_client.errors import ClientError
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB
 from prism_formats.archive.compressed import TooLargeError
-from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.entry import ATTRIBUTE, END, Entry, Kind, encode, padding
 from prism_formats.archive.members import TAR_ERRORS, open_archive, read_members
 from prism_formats.archive.parts import Part
 
@@ -63,14 +63,19 @@ def _unpack(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[Part]
     if kind is None or name in ("", "."):
         return
     entry = Entry(
-        name.encode("utf-8", "surrogateescape"),
+        _to_bytes(name),
         kind,
         mode=member.mode & 0o7777,
         uid=member.uid,
         gid=member.gid,
         modified_ns=int(member.mtime * 1e9),
         size=member.size if kind is Kind.FILE else 0,
-        target=member.linkname.encode("utf-8", "surrogateescape"),
+        target=_to_bytes(member.linkname),
+        attributes={
+            _to_bytes(key).removeprefix(ATTRIBUTE): _to_bytes(value)
+            for key, value in member.pax_headers.items()
+            if _to_bytes(key).startswith(ATTRIBUTE)
+        },
     )
     yield Part(encode(entry))
     file = archive.extractfile(member) if kind is Kind.FILE else None
@@ -78,6 +83,10 @@ def _unpack(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[Part]
         yield Part(data)
     if kind is Kind.FILE:
         yield Part(padding(entry.size))
+
+
+def _to_bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
 
 
 def _unreadable(error: Exception) -> ClientError:
