@@ -89,6 +89,19 @@ async def test_the_next_page_starts_after_dropped_output(fake: FakePrism, tools:
     assert page.endswith(f"start={500 + PAGE_BYTES}]")
 
 
+async def test_a_summary_splits_no_character(fake: FakePrism, tools: Tools) -> None:
+    data = ("€" * PAGE_BYTES + "x").encode()
+    fake.Exec = lambda *_: [
+        pb.ExecResponse(started={"exec_id": "ex-1"}),
+        pb.ExecResponse(output={"sequence": len(data), "data": data}),
+        pb.ExecResponse(exit={}),
+    ]
+    summary = await tools.run_command("box", "cat prices")
+    assert "\N{REPLACEMENT CHARACTER}" not in summary
+    assert f"[{len(data) - 3 * summary.count('€') - 1:,} bytes are left out" in summary
+    assert "start=4095]" in summary
+
+
 async def test_parallel_edits_of_a_file_are_all_kept(fake: FakePrism, tools: Tools) -> None:
     versions = [b"a b"]
 

@@ -296,6 +296,9 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         helper: bool = False,
     ) -> Result:
         """Run a command, and translate the errors for Inspect."""
+        if any("\0" in each for each in command):
+            # As `subprocess` does. Inspect shows this error to the model, and the sample goes on.
+            raise ValueError("embedded null byte")
         try:
             with self._faults.guard():
                 return await self._sandbox.exec(
@@ -394,8 +397,9 @@ async def _find_working_dir(sandbox: AsyncSandbox, service: Service) -> str:
     """Return the working directory of a new sandbox."""
     if service.working_dir:
         return service.working_dir
-    result = await sandbox.exec(["/bin/sh", "-c", "pwd"], check=True, helper=True)
-    return result.stdout.rstrip("\n")
+    result = await sandbox.exec(["/bin/sh", "-c", "pwd"], helper=True)
+    # The image of a server may have no shell.
+    return "/" if result.exit_code else result.stdout.rstrip("\n")
 
 
 def _owner() -> str:

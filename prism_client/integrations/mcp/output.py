@@ -1,6 +1,7 @@
 """Output of commands in pieces that fit into the context of a model."""
 
 import codecs
+import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,6 +19,8 @@ _BEGINNING_BYTES: Final = 4 * 1024
 _NOTABLE_CPU_S: Final = 1.0
 #: Even stored output needs time to arrive. Without this wait, a poll would never return any.
 _WAIT_S_MIN: Final = 0.5
+#: The continuation bytes of a UTF-8 character whose first byte was cut off.
+_CHARACTER_REST: Final = re.compile(rb"\A[\x80-\xbf]{1,3}")
 
 
 @dataclass(slots=True)
@@ -90,10 +93,23 @@ async def read_summary(process: AsyncExec, seconds: float) -> Page:
         async for output in process:
             _add(page, output.data)
         await _finish(process, page)
-    if not page.omitted:
+    if page.omitted:
+        _widen_gap(page)
+    else:
         page.beginning += page.end
         page.end = b""
+    if page.exit_code is None:
+        page.beginning = _whole_characters(page.beginning)
+        page.end = _whole_characters(page.end)
     return page
+
+
+def _widen_gap(page: Page) -> None:
+    """Also leave out the characters that the edges of the omitted part have split."""
+    size = len(page.beginning) + len(page.end)
+    page.beginning = _whole_characters(page.beginning)
+    page.end = _CHARACTER_REST.sub(b"", page.end)
+    page.omitted += size - len(page.beginning) - len(page.end)
 
 
 def _add(page: Page, data: bytes) -> None:

@@ -40,7 +40,8 @@ async def _exposed_ports() -> AsyncIterator[Expose]:
 
         async def forward(sandbox: AsyncSandbox, port: int, address: asyncio.Future[str]) -> None:
             try:
-                async with sandbox.forward(port) as local:
+                # The tool waits for a program itself.
+                async with sandbox.forward(port, wait=0) as local:
                     address.set_result(f"http://{local}")
                     await asyncio.Event().wait()
             except Exception as error:  # noqa: BLE001  (the caller raises it)

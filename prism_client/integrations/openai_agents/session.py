@@ -96,6 +96,8 @@ class PrismSandboxSession(BaseSandboxSession):
         self._forwards = AsyncExitStack()
         self._endpoints: dict[int, ExposedPortEndpoint] = {}
         self._has_workspace = False
+        #: Whether the workspace has got its files, and the session has not ended since then.
+        self._is_in_use = False
 
     # ── Start and end ────────────────────────────────────────────────────────────────────────────
 
@@ -109,6 +111,12 @@ class PrismSandboxSession(BaseSandboxSession):
     async def _prepare_backend_workspace(self) -> None:
         await self.sandbox.files.make_directory(self._root)
         self._has_workspace = True
+
+    async def _start_workspace(self) -> None:
+        # After a pause during a run, the manifest or the snapshot would replace the model's work.
+        if not self._is_in_use:
+            await super()._start_workspace()
+            self._is_in_use = True
 
     async def running(self) -> bool:
         """Return whether the session was started, and its sandbox runs or recovers.
@@ -132,6 +140,7 @@ class PrismSandboxSession(BaseSandboxSession):
     async def _shutdown_backend(self) -> None:
         """Do what the option `on_exit` says. A failure must not hide the result of the agent."""
         self._has_workspace = False
+        self._is_in_use = False
         self._endpoints.clear()
         on_exit = self.state.options.on_exit
         try:
@@ -444,7 +453,7 @@ class PrismSandboxSession(BaseSandboxSession):
                 check_archive(archive, max(archive.tell(), _WORKSPACE_BYTES_MAX))
                 archive.seek(0)
                 with tarfile.open(fileobj=archive) as opened:
-                    validate_tarfile(opened, allow_external_symlink_targets=False)
+                    _validate_workspace(opened)
                 prepared = prepare_tar_for_hydration(cast("io.IOBase", archive))
             except UnsafeTarMemberError as error:
                 context = {"reason": error.reason, "member": error.member}
@@ -469,6 +478,20 @@ class PrismSandboxSession(BaseSandboxSession):
             raise WorkspaceArchiveWriteError(
                 path=Path(self._root), context=_details(result.stderr_bytes)
             )
+
+
+def _validate_workspace(archive: tarfile.TarFile) -> None:
+    """Validate an archive as the SDK does, but accept named pipes and hard links to its files.
+
+    The SDK's own clients remove both when they store a workspace, but `tar` keeps them.
+    """
+    files: set[str] = set()
+    for member in archive.getmembers():
+        if member.isfifo() or (member.islnk() and member.linkname in files):
+            member.type = tarfile.REGTYPE  # only for the validation
+        if member.isreg():
+            files.add(member.name)
+    validate_tarfile(archive, allow_external_symlink_targets=False)
 
 
 async def _send_again_if_incomplete(send: Callable[[], Awaitable[Result]]) -> Result:

@@ -2,11 +2,13 @@
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from inspect_ai.util import SandboxEnvironment
 from inspect_ai.util._sandbox.self_check import *  # noqa: F403
 
+from prism_client import AsyncSandbox
 from prism_client.integrations.inspect_ai import PrismSandboxEnvironment
 
 #: As root, no file is protected: these expect that permissions are enforced.
@@ -41,3 +43,22 @@ async def sandbox_env(
     environments = await PrismSandboxEnvironment.sample_init("check", config, {})
     yield environments["default"]
     await PrismSandboxEnvironment.sample_cleanup("check", config, environments, False)
+
+
+async def test_nul_in_a_command_is_an_error_for_the_model(sandbox_env: SandboxEnvironment) -> None:
+    with pytest.raises(ValueError, match="embedded null byte"):
+        await sandbox_env.exec(["echo", "a\0b"])
+
+
+async def test_a_service_needs_no_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = AsyncSandbox.exec
+
+    def run_without_shell(sandbox: AsyncSandbox, command: list[str], **options: Any) -> Any:
+        return run(sandbox, [each.replace("/bin/sh", "/missing") for each in command], **options)
+
+    monkeypatch.setattr(AsyncSandbox, "exec", run_without_shell)
+    environments = await PrismSandboxEnvironment.sample_init("check", None, {})
+    try:
+        assert (await environments["default"].exec(["pwd"])).stdout == "/\n"
+    finally:
+        await PrismSandboxEnvironment.sample_cleanup("check", None, environments, False)

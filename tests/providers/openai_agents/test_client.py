@@ -96,6 +96,27 @@ async def test_new_sandbox_gets_the_files_of_the_snapshot(
         assert result.stdout == b"750\none\nfresh"
 
 
+async def test_snapshot_can_have_hard_links_and_named_pipes(
+    client: PrismSandboxClient, tmp_path: Path
+) -> None:
+    session = await client.create(manifest=MANIFEST, snapshot=LocalSnapshotSpec(base_path=tmp_path))
+    async with session:
+        await session.exec("ln a.txt link; mkfifo pipe")
+    async with await client.resume(session.state) as resumed:
+        assert (await resumed.exec("test -p pipe && cat a.txt link")).stdout == b"one\none\n"
+
+
+async def test_start_after_a_pause_in_a_run_keeps_the_workspace(
+    client: PrismSandboxClient, prism: AsyncPrism
+) -> None:
+    async with await client.create(manifest=MANIFEST) as session:
+        await session.exec("echo changed > a.txt")
+        await (await prism.connect(session.state.sandbox_id)).pause()
+        assert not await session.running()
+        await session.start()
+        assert (await session.read(Path("a.txt"))).read() == b"changed\n"
+
+
 @pytest.mark.parametrize("on_exit", ["stop", "pause"])
 async def test_sandbox_can_stay(
     client: PrismSandboxClient, prism: AsyncPrism, on_exit: Literal["stop", "pause"]

@@ -142,6 +142,15 @@ async def test_archive_that_leaves_the_workspace_is_refused(session: SandboxSess
         await session.hydrate_workspace(io.BytesIO(b"no archive"))
 
 
+async def test_hard_link_to_a_file_outside_the_archive_is_refused(session: SandboxSession) -> None:
+    await session.exec("touch existing")
+    link = tarfile.TarInfo("link")
+    link.type = tarfile.LNKTYPE
+    link.linkname = "existing"
+    with pytest.raises(WorkspaceArchiveWriteError):
+        await session.hydrate_workspace(io.BytesIO(link.tobuf() + bytes(1024)))
+
+
 async def test_files_and_the_stored_workspace_have_limits(
     session: SandboxSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:

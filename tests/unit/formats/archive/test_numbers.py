@@ -122,6 +122,27 @@ def test_harbor_gets_no_archive_that_never_ends_or_is_too_large(tmp_path: Path) 
             check(path, 200_000)
 
 
+@pytest.mark.parametrize(
+    ("kind", "target"),
+    [(tarfile.LNKTYPE, "missing/../big"), (tarfile.SYMTYPE, "./" * 3000 + "big")],
+    ids=["hard", "symbolic"],
+)
+def test_harbor_gets_no_links_whose_copies_exceed_the_limit(
+    tmp_path: Path, kind: bytes, target: str
+) -> None:
+    source = Path(prism_client.__file__).with_name("integrations") / "harbor" / "transfers.py"
+    check = runpy.run_path(str(source))["check_unpacked_size"]
+    big = tarfile.TarInfo("big")
+    big.size = 102_400
+    link = tarfile.TarInfo("link")
+    link.type = kind
+    link.linkname = target
+    path = tmp_path / "copy.tar.gz"
+    path.write_bytes(gzip.compress(big.tobuf() + bytes(big.size) + link.tobuf() + END))
+    with pytest.raises(ClientError, match=r"larger than|too long"):
+        check(path, 200_000)
+
+
 def test_a_name_can_begin_like_bzip2() -> None:
     archive = encode(Entry(b"BZh91.txt", Kind.FILE)) + END
     for data in (archive, bz2.compress(archive, 1), bz2.compress(b"") + bz2.compress(archive, 1)):
