@@ -93,7 +93,9 @@ def to_text(value: Any) -> str:
 
 def to_flag(value: Any) -> bool:
     """Return a boolean. The value is a string if it comes from a variable."""
-    return value.lower() in ("true", "y", "yes", "on") if isinstance(value, str) else bool(value)
+    if isinstance(value, str):
+        return value.lower() in ("true", "y", "yes", "on", "1")
+    return bool(value)
 
 
 def to_command(value: Any, where: str, warnings: list[str]) -> list[str] | None:
@@ -141,7 +143,10 @@ def to_bytes(value: Any, where: str) -> int:
     match = _SIZE.fullmatch(str(value)) if len(str(value)) <= _LENGTH_MAX else None
     if match is None:
         raise ComposeError(f"{where}: {value!r} is not a size such as 512m or 2g")
-    return int(parse_decimal(match[1]) * 1024 ** " kmgt".index(match[2].lower() or " "))
+    size = int(parse_decimal(match[1]) * 1024 ** " kmgt".index(match[2].lower() or " "))
+    if size >= 2**63:
+        raise ComposeError(f"{where}: {value!r} is too large")
+    return size
 
 
 def to_seconds(value: Any, where: str) -> float:

@@ -123,7 +123,7 @@ class _Directory:
 
     def read(self, file: File, offset: int, size: int) -> bytes:
         path = self._root + file.path
-        with _reading(path), open(os.open(self._locate(path), _OPEN), "rb", buffering=0) as opened:
+        with _reading(path), open(self._locate(path), "rb", buffering=0, opener=_open) as opened:
             opened.seek(offset)
             data = b""
             while len(data) < size and (more := opened.read(size - len(data))):
@@ -131,6 +131,10 @@ class _Directory:
             if len(data) != size or _version(os.fstat(opened.fileno())) != file.version:
                 raise _changed(os.fsdecode(path))
         return data
+
+
+def _open(path: str | bytes, _flags: int) -> int:
+    return os.open(path, _OPEN)
 
 
 def _version(status: os.stat_result) -> bytes:
@@ -168,7 +172,10 @@ class _Bucket:
         self._prefix = prefix.rstrip("/") + "/" if prefix.rstrip("/") else ""
         with self._translate_errors(""):
             config = Config(max_pool_connections=_S3_READERS, retries={"mode": "standard"})
-            self._client = boto3.session.Session().client("s3", config=config)
+            try:
+                self._client = boto3.session.Session().client("s3", config=config)
+            except ValueError as error:  # such as an AWS_ENDPOINT_URL without a scheme
+                raise ClientError(f"{url} cannot be read: {error}") from None
 
     def list(self) -> Iterator[File]:
         with self._translate_errors(""):

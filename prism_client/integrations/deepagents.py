@@ -20,7 +20,7 @@ from deepagents.backends.protocol import (
 )
 from deepagents.backends.sandbox import BaseSandbox
 
-from prism_client import ExecTimeoutError, Result, Sandbox
+from prism_client import ExecTimeoutError, InvalidArgumentError, Result, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.faults import FaultLatch
@@ -42,6 +42,8 @@ _FILE_ERRORS: Final = {
 _IDLE_TIMEOUT_S: Final = 24 * 3600
 #: Exit status of a command that timed out. The program `timeout` uses the same status.
 _TIMEOUT_STATUS: Final = 124
+#: Exit status of a command that cannot be started, as in a shell.
+_CANNOT_START: Final = 126
 
 
 class PrismSandbox(BaseSandbox):
@@ -123,6 +125,12 @@ class PrismSandbox(BaseSandbox):
         except ExecTimeoutError as error:
             note = f"The command was killed, because it took longer than {limit:g} seconds."
             return _to_response(error.result, _TIMEOUT_STATUS, note)
+        except InvalidArgumentError as error:
+            # The model can correct a command that is too long or has a NUL. It cannot set `user`.
+            if error.field == "start.user":
+                raise
+            refusal = Result(exit_code=_CANNOT_START, stdout_bytes=b"", stderr_bytes=b"")
+            return _to_response(refusal, _CANNOT_START, error.message)
         return _to_response(result, result.exit_code, memory_note(result))
 
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:

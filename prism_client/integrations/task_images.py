@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
@@ -15,7 +16,8 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import SandboxOptions
 from prism_client.compose.model import Project
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.image_names import parse_image
 from prism_contract.limits import PAGE_SIZE_MAX
 
 #: The options of a sandbox that can use the internet, but not the node's own network.
@@ -82,12 +84,23 @@ async def ensure_image(
 def with_built_images(project: Project, images: Mapping[str, str]) -> Project:
     """Return a project without builds. `images` has the result of each build, by service name."""
     # A service can use the image that another one builds.
-    tags = {each.image: images[each.name] for each in project.services if each.build}
+    tags = {_full_name(each.image): images[each.name] for each in project.services if each.build}
     services = [
-        replace(each, build=None, image=images.get(each.name, tags.get(each.image, each.image)))
+        replace(
+            each,
+            build=None,
+            image=images.get(each.name, tags.get(_full_name(each.image), each.image)),
+        )
         for each in project.services
     ]
     return replace(project, services=tuple(services))
+
+
+def _full_name(image: str) -> str:
+    """Return the same name for `app` and `app:latest`. Other texts stay as they are."""
+    with suppress(InvalidArgumentError):
+        return str(parse_image(image))
+    return image
 
 
 async def _exists(connection: Connection, image: str) -> bool:

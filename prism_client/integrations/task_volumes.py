@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_client import AsyncPrism, NotFoundError, PrismError
-from prism_client.compose.model import Project, Service
+from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.failures import Deadline
 
 #: How long to wait until deleted sandboxes release their volumes.
@@ -29,6 +30,9 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
     Args:
         project: The project.
         prefix: Prefix of the volume names.
+
+    Raises:
+        ComposeError: Services need different files at one path of a directory that they share.
     """
     names: dict[str | Path, str] = {}
     services = []
@@ -43,10 +47,13 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
     users = defaultdict[Path, dict[int, str]](dict)
     for number, service in enumerate(services):
         for target, source in service.directories.items():
-            users[source][number] = target
+            # A sandbox can mount a volume only once, so a writable mount takes precedence.
+            if number not in users[source] or _can_write(service, target):
+                users[source][number] = target
     for source, targets in users.items():
         writers = [each for each, path in targets.items() if _can_write(services[each], path)]
         if writers and len(targets) > 1:
+            _check_files(source, [(services[each], path) for each, path in targets.items()])
             name = names[source] = f"{prefix}-{len(names) + 1}"
             for number, target in targets.items():
                 services[number] = _share(services[number], target, name, number == writers[0])
@@ -55,6 +62,32 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
 
 def _can_write(service: Service, target: str) -> bool:
     return f"{target}:nocopy" in service.options["mounts"]
+
+
+def _check_files(source: Path, users: list[tuple[Service, str]]) -> None:
+    """Check that no mounted file replaces the file of another service in a shared directory.
+
+    Args:
+        source: The directory on this machine.
+        users: Each service that mounts it, with the path in its sandbox.
+    """
+    mounted = [
+        {
+            file.target.removeprefix(f"{target}/"): file.source
+            for file in service.files
+            if file.target.startswith(f"{target}/") and file.target not in service.directories
+        }
+        for service, target in users
+    ]
+    for name in sorted({name for files in mounted for name in files}):
+        original = source / name
+        exists = os.path.exists(original)
+        if len({files.get(name, original) for files in mounted if exists or name in files}) > 1:
+            services = ", ".join(service.name for service, _ in users)
+            raise ComposeError(
+                f"the services {services} share one copy of {source}, so they cannot have "
+                f"different files at {name}: mount the file outside of that directory"
+            )
 
 
 def _share(service: Service, target: str, volume: str, provides_files: bool) -> Service:

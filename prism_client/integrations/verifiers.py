@@ -26,7 +26,7 @@ def _read(files: list[Path]) -> Iterator[_Annotation]:
     for file in files:
         with file.open("rb") as lines:
             # During a run, the last line may be incomplete.
-            episodes = (json.loads(line) for line in lines if line.endswith(b"\n"))
+            episodes = (json.loads(it) for it in lines if it.endswith(b"\n") and it.strip())
             for episode in episodes:
                 yield from _annotations(episode["traces"], file.resolve().parent.name)
 

@@ -6,7 +6,7 @@ import json
 import runpy
 import signal
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
@@ -14,10 +14,10 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import ClusterFaultError, PrismError, Result, integrations
+from prism_client import AsyncSandbox, ClusterFaultError, PrismError, Result, integrations
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
-from prism_client.compose.model import Project, Service
+from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.compose.reader import parse_project
 from prism_client.config import ClientConfig
 from prism_client.integrations import task_images
@@ -184,3 +184,53 @@ def test_each_kind_of_compose_file_can_use_the_metadata_of_a_sample(tmp_path: Pa
             compose["read_services"](config, {})
         assert compose["uses_metadata"](config)
     assert not compose["uses_metadata"]("python:3.12")
+
+
+def share(directory: Path, first: str, second: str) -> Project:
+    """Return a project of two services with these `volumes`, as one attempt gets it."""
+    (directory / "app").mkdir()
+    for name in ("a", "b", "app/old"):
+        (directory / name).write_text(name)
+    text = (
+        f"services: {{a: {{image: x, volumes: [{first}]}}, b: {{image: x, volumes: [{second}]}}}}"
+    )
+    return own_volumes(parse_project([text], directory, {}), "own")[0]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_refused"),
+    [
+        ("./a:/one/new", "./b:/two/new", True),
+        ("./a:/one/old", "", True),
+        ("./a:/one/old", "./a:/two/old", False),
+        ("./app/old:/one/old", "", False),
+        ("./a:/one/new", "", False),
+    ],
+)
+def test_a_mounted_file_does_not_replace_the_file_of_another_service(
+    tmp_path: Path, first: str, second: str, is_refused: bool
+) -> None:
+    with pytest.raises(ComposeError, match="different files") if is_refused else nullcontext():
+        share(tmp_path, f"./app:/one, {first}", f"./app:/two, {second}")
+
+
+def test_a_service_that_mounts_a_directory_twice_shares_its_changes(tmp_path: Path) -> None:
+    project = share(tmp_path, "./app:/write, ./app:/read:ro", "./app:/app:ro")
+    volumes = [each.options.get("volumes") for each in project.services]
+    assert volumes == [{"own-1": "/write:nocopy"}, {"own-1": "/app:nocopy,ro"}]
+
+
+def test_a_service_can_use_a_built_image_by_its_full_name(tmp_path: Path) -> None:
+    text = "services: {a: {image: app, build: .}, b: {image: 'app:latest'}, c: {image: 'app:1'}}"
+    project = task_images.with_built_images(parse_project([text], tmp_path, {}), {"a": "built"})
+    assert [each.image for each in project.services] == ["built", "built", "app:1"]
+
+
+async def test_a_command_that_cannot_be_sent_does_not_end_the_run_of_deepagents() -> None:
+    framework = Mock(BaseSandbox=object, ExecuteResponse=Mock)
+    modules = "deepagents.backends.protocol deepagents.backends.sandbox"
+    sandbox = Mock(_async=AsyncSandbox(Mock(), pb.Sandbox()))
+    backend = load("deepagents.py", framework, modules)["PrismSandbox"](sandbox)
+    response = await backend.aexecute("echo \ud83d")
+    assert response.exit_code == 126
+    assert "UTF-8" in response.output
