@@ -72,20 +72,11 @@ def anonymous_connections_max(wanted: int) -> int:
     return min(wanted, max(_ANONYMOUS_MIN, int(_ANONYMOUS_SHARE * files_max)))
 
 
-def check_port_free(address: Address, flag: str) -> None:
-    """Check that an address can be bound. Use this for servers whose own errors are unclear.
-
-    Raises:
-        StartupError: The host cannot be resolved, or the address is in use or not allowed.
-    """
-    for each in listen(address, flag):
-        each.close()
-
-
 def is_this_machine(host: str) -> bool:
     """Return whether a name or an IP address belongs to this machine. Blocking."""
     try:
-        check_port_free(Address(host, 0), "")
+        for each in listen(Address(host, 0), ""):
+            each.close()
     except StartupError:
         return False
     return True

@@ -5,7 +5,6 @@ import contextlib
 import hashlib
 import logging
 import signal
-import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +15,7 @@ import uvicorn
 from prism_client.config import ClientConfig
 from prism_contract.addresses import Address
 from prism_contract.errors import StartupError
-from prism_daemon_base.listening import check_port_free
+from prism_daemon_base.listening import listen
 from prism_daemon_base.watchdog import Watchdog
 from prism_gateway.app import GatewayApp
 from prism_gateway.cluster import Cluster
@@ -103,12 +102,8 @@ async def serve(settings: GatewaySettings) -> int:
     Raises:
         StartupError: The address cannot be used.
     """
-    check_port_free(settings.listen, "--listen")
-    family = socket.AF_INET6 if ":" in settings.listen.host else socket.AF_INET
-    listener = socket.socket(family)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    listener.bind((settings.listen.host, settings.listen.port))
-    port = listener.getsockname()[1]
+    listeners = listen(settings.listen, "--listen")
+    port = listeners[0].getsockname()[1]
     # A custom domain is behind a TLS proxy on port 443.
     domain = settings.domain if settings.domain != "localhost" else f"localhost:{port}"
     scheme = "http" if settings.domain == "localhost" else "https"
@@ -164,7 +159,7 @@ async def serve(settings: GatewaySettings) -> int:
     try:
         async with app.run(), asyncio.TaskGroup() as tasks:
             contact = tasks.create_task(cluster.keep_contact())
-            await server.serve(sockets=[listener])
+            await server.serve(sockets=listeners)
             contact.cancel()
     finally:
         await cluster.close()
