@@ -160,7 +160,11 @@ export async function callerOf(token: string): Promise<Caller> {
 }
 
 export async function get<T>(path: string, query?: Query, signal?: AbortSignal): Promise<T> {
-  return (await request("GET", address(path, query), undefined, signal)).json();
+  const response = await request("GET", address(path, query), undefined, signal);
+  const text = await response.text().catch((error) => {
+    throw signal?.aborted ? error : interrupted();
+  });
+  return JSON.parse(text);
 }
 
 /** The result of `getAll`. `nextPageToken` is set if the list has more items than were read. */

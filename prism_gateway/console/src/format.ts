@@ -25,7 +25,7 @@ export function exactBytes(value: number): string {
 
 /** "docker.io/library/python:3.12" → "python:3.12". The snapshot of a fork becomes "fork of NAME". */
 export function shortImage(reference: string): string {
-  const fork = /^snapshot:\/\/fork-of-(.+)-[0-9a-f]+$/.exec(reference);
+  const fork = /^snapshot:\/\/fork-of-(.+)-[0-9a-f]{12}$/.exec(reference);
   return fork ? `fork of ${fork[1]}` : reference.replace(/^docker\.io\/(library\/)?/, "");
 }
 
@@ -41,8 +41,9 @@ export const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? 
 
 /** Formats millicores as a number of cores. */
 export function cores(millicores: number | undefined): string {
-  const count = (millicores ?? 0) / 1000;
-  return `${Number(count.toFixed(count < 10 ? 2 : 0))} ${count === 1 ? "core" : "cores"}`;
+  const exact = (millicores ?? 0) / 1000;
+  const shown = Number(exact.toFixed(exact < 10 ? 2 : 0));
+  return `${shown} ${shown === 1 ? "core" : "cores"}`;
 }
 
 export const count = (value: number | undefined): string =>
@@ -106,13 +107,16 @@ export function parseDevices(text: string): Record<string, number> {
 /** The names of priorities, as in `prismctl create --priority`. */
 export const PRIORITIES: Record<string, number> = { interactive: 100, normal: 0, batch: -100 };
 
-const FACTORS: Record<string, number> = { "": 1, k: 1024, m: 1024 ** 2, g: 1024 ** 3, t: 1024 ** 4 };
+const POWERS: Record<string, number> = { "": 0, k: 1, m: 2, g: 3, t: 4 };
 
-/** "2 GiB", "512m" → bytes. Throws an Error if the text is not a size. */
+/** "2 GiB" → bytes. As in prismctl, "2 GB" uses powers of 1000. Throws an Error if the text is not a size. */
 export function parseBytes(text: string): number {
-  const found = /^([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)i?b?$/i.exec(text.trim());
+  const found = /^([0-9]+(?:\.[0-9]+)?)\s*(([kmgt]?)(i?)b?)$/i.exec(text.trim());
   if (!found) throw new Error(`${text}: write a size such as 512 MiB or 2 GiB`);
-  return Math.round(Number(found[1]) * FACTORS[found[2].toLowerCase()]);
+  const [, number, unit, prefix, binary] = found;
+  const size = Math.round(Number(number) * (binary ? 1024 : 1000) ** POWERS[prefix.toLowerCase()]);
+  if (!unit && size > 0 && size < 1024 ** 2) throw new Error(`${text}: add a unit, such as 512 MiB or 2 GiB`);
+  return size;
 }
 
 const SECONDS: Record<string, number> = { s: 1, m: 60, min: 60, h: 3600, d: 86400 };

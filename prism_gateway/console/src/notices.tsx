@@ -9,6 +9,8 @@ interface Notice {
 }
 
 const SHOWN_MS = 5000;
+/** The page shows at most this many errors, and this many other messages. */
+const SAME_KIND_MAX = 4;
 let last = 0;
 let show: (notice: Notice) => void = () => {};
 
@@ -31,8 +33,11 @@ export function Notices() {
   const drop = (number: number) => setNotices((old) => old.filter((each) => each.number !== number));
   useEffect(() => {
     show = (notice) => {
-      setNotices((old) => [...old.slice(-3), notice]);
-      // An error stays until the user closes it.
+      // An error stays until the user closes it, or newer errors take its place.
+      setNotices((old) => {
+        const sameKind = old.filter((each) => each.isError === notice.isError);
+        return [...old.filter((each) => each !== sameKind.at(-SAME_KIND_MAX)), notice];
+      });
       if (!notice.isError) setTimeout(() => drop(notice.number), SHOWN_MS);
     };
   }, []);

@@ -55,7 +55,9 @@ const ADVICE: Record<string, string> = {
 /** An error: what happened, and what to try. */
 export function Problem({ error, retry }: { error: unknown; retry?: () => void }) {
   const known = toApiError(error);
-  const advice = ADVICE[known.reason] ?? (known.status === 403 ? ADVICE.PERMISSION_DENIED : "");
+  // The gateway's own refusals, such as that of a host name, do not depend on the role.
+  const lacksRole = known.status === 403 && known.reason !== "REFUSED";
+  const advice = ADVICE[known.reason] ?? (lacksRole ? ADVICE.PERMISSION_DENIED : "");
   return (
     <div class="problem" role="alert">
       <p>{known.message}</p>
