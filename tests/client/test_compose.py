@@ -622,3 +622,17 @@ async def test_all_services_get_the_history_of_the_project(monkeypatch: pytest.M
     monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
     await start.start_project(Mock(), Project("shop", (Service("web", "host"),)), {"history": 60})
     assert create.call_args.args[1].spec.history.seconds == 60
+
+
+@pytest.mark.parametrize("step", ["build_image", "start_sandbox", "read_image"])
+async def test_an_error_of_the_start_names_its_service(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    monkeypatch.setattr(start, "build_image", AsyncMock())
+    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=()))
+    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    monkeypatch.setattr(start, "delete_all", AsyncMock())
+    monkeypatch.setattr(start, step, AsyncMock(side_effect=ComposeError("failed")))
+    project = read(directory, "services: {web: {build: .}}")
+    with pytest.raises(ComposeError, match=r"^services\.web: failed$"):
+        await start.start_project(Mock(), project, {})

@@ -12,6 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import AsyncExec, WrongStateError
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
 from prism_contract.errors import DeadlineError
@@ -209,3 +210,63 @@ async def test_a_command_that_outlasts_its_block_is_named_in_the_error(
     with pytest.raises(DeadlineError, match="command ex-1"):
         async with AsyncExec(AsyncMock(), "web", stream):
             pass
+
+
+async def test_each_outage_of_a_silent_command_gets_its_own_timeout(
+    fake: FakePrism, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    for module in ("failures", "aio.streams.execs"):
+        monkeypatch.setattr(f"prism_client.{module}.time", clock)
+    read = RequestStream.read
+
+    async def read_for_an_hour(call: RequestStream) -> object:
+        clock.monotonic.return_value += 3600 if call.has_answered else 0
+        return await read(call)
+
+    monkeypatch.setattr(RequestStream, "read", read_for_an_hour)
+    fake.breaks.extend([(0, BROKEN), (0, BROKEN)])
+    stream = ExecStream(connection, "web", start_of("echo"))
+    await stream.open()
+    assert (await AsyncExec(connection, "web", stream).wait()).exit_code == 0
+
+
+@pytest.mark.parametrize("step", ["discard_link", "route"])
+async def test_a_disconnect_ends_a_reconnection(
+    fake: FakePrism, connection: Connection, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    fake.breaks.append((0, BROKEN))
+    stream = ExecStream(connection, "web", start_of("echo"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+    method = getattr(connection, step)
+
+    def disconnect_first(argument: object) -> object:
+        process.disconnect()
+        return method(argument)
+
+    monkeypatch.setattr(connection, step, disconnect_first)
+    with pytest.raises(WrongStateError):
+        await process.wait()
+    assert not stream.is_connected
+
+
+@pytest.mark.parametrize("cancelled", ["write", "wait"])
+async def test_a_cancelled_write_or_wait_does_not_cancel_the_other_one(
+    fake: FakePrism, connection: Connection, cancelled: str
+) -> None:
+    fake.counts_input = True
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    process = AsyncExec(connection, "web", stream)
+    tasks = {
+        "wait": asyncio.gather(process.wait()),
+        "write": asyncio.gather(process.write("input")),
+    }
+    asyncio.get_running_loop().call_soon(tasks[cancelled].cancel)
+    with pytest.raises(asyncio.CancelledError):
+        await tasks.pop(cancelled)
+    await process.close_stdin()
+    (other,) = await asyncio.gather(*tasks.values(), return_exceptions=True)
+    assert not isinstance(other, BaseException)
+    stream.close()

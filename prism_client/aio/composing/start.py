@@ -4,6 +4,7 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -80,17 +81,29 @@ async def start_project(
     start = _Start(connection, project, options, on_output, on_create)
     try:
         await start.find_volumes()
-        await start.build_images()
-        await run_all(start.create(service) for service in project.services)
+        for service in project.services:
+            await _for_service(service, start.build)
+        await run_all(_for_service(service, start.create) for service in project.services)
         if before_command is not None:
             for name, sandbox in start.sandboxes.items():
                 await before_command(name, sandbox)
-        await run_all(start.run(service, waits_for_quiet) for service in project.services)
-        await run_all(start.check(service) for service in project.services)
+        run = partial(start.run, waits_for_quiet=waits_for_quiet)
+        await run_all(_for_service(service, run) for service in project.services)
+        await run_all(_for_service(service, start.check) for service in project.services)
     except BaseException:
         await complete(start.delete)
         raise
     return {service.name: start.sandboxes[service.name] for service in project.services}
+
+
+async def _for_service(service: Service, step: Callable[[Service], Awaitable[None]]) -> None:
+    """Perform a step of the start, and add the name of the service to its error."""
+    try:
+        await step(service)
+    except PrismError as error:
+        if not error.message.startswith("services."):
+            error.message = f"services.{service.name}: {error.message}"
+        raise
 
 
 async def run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
@@ -192,40 +205,39 @@ class _Start:
         volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
         return str(volume.node_id)
 
-    async def build_images(self) -> None:
-        """Build the images of all services that have a `build` section."""
-        for service in self._project.services:
-            build = service.build
-            if build is None:
-                continue
-            image = service.image or f"localhost/{self._project.name}/{service.name.lower()}:latest"
-            keys = (
-                "allow",
-                "allow_dns",
-                "downloads",
-                "cpu",
-                "memory",
-                "disk",
-                "node_selector",
-                "runtime",
-            )
-            options: Any = {key: service.options[key] for key in keys if key in service.options}
-            if self._node_id:
-                selector = options.get("node_selector", {})
-                options["node_selector"] = {**selector, NODE_LABEL: self._node_id}
-            await build_image(
-                self._connection,
-                build.directory,
-                image,
-                {
-                    "dockerfile": build.dockerfile or "",
-                    "target": build.target,
-                    "args": build.args,
-                    "on_output": self._on_output,
-                },
-                options,
-            )
-            self._built[service.name] = image
+    async def build(self, service: Service) -> None:
+        """Build the image of a service, if it has a `build` section."""
+        build = service.build
+        if build is None:
+            return
+        image = service.image or f"localhost/{self._project.name}/{service.name.lower()}:latest"
+        keys = (
+            "allow",
+            "allow_dns",
+            "downloads",
+            "cpu",
+            "memory",
+            "disk",
+            "node_selector",
+            "runtime",
+        )
+        options: Any = {key: service.options[key] for key in keys if key in service.options}
+        if self._node_id:
+            selector = options.get("node_selector", {})
+            options["node_selector"] = {**selector, NODE_LABEL: self._node_id}
+        await build_image(
+            self._connection,
+            build.directory,
+            image,
+            {
+                "dockerfile": build.dockerfile or "",
+                "target": build.target,
+                "args": build.args,
+                "on_output": self._on_output,
+            },
+            options,
+        )
+        self._built[service.name] = image
 
     async def create(self, service: Service) -> None:
         """Create the sandbox of a service, and copy its files into it."""

@@ -23,7 +23,7 @@ from prism_client.aio.watching import (
     will_start,
 )
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, retry_delay_s
+from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, is_recovering, retry_delay_s
 from prism_contract.errors import (
     PrismError,
     SandboxRestoredError,
@@ -42,6 +42,8 @@ _INPUT_ARRIVED_S: Final = 30.0
 _SAVED_PAUSE_S: Final = 0.1
 #: The time that a node may need after the timeout of a readiness check.
 _LAST_CHECK_S: Final = 10.0
+#: A stream that stays open for this long has ended an outage, even if the command is silent.
+_STABLE_S: Final = 5.0
 
 
 class ExecStream:
@@ -117,7 +119,9 @@ class ExecStream:
         self._on_notice = on_notice
         self._link: Link | None = None
         self._call: RequestStream | None = None
-        #: The last call that gRPC has ended because a `receive` was cancelled.
+        self._opened_at_s = time.monotonic()
+        self._is_closed = False
+        #: The last call that gRPC has ended because a read or a write was cancelled.
         self._interrupted: RequestStream | None = None
         self._request_type: Any = pb.ExecRequest
         self._reconnection = Reconnection(connection, on_notice, on_sandbox=True)
@@ -144,7 +148,7 @@ class ExecStream:
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether a `receive` was cancelled, so that the next one must attach again."""
+        """Whether a read or a write was cancelled, so that the next one must attach again."""
         return self._call is not None and self._call is self._interrupted
 
     async def open(self) -> None:
@@ -180,6 +184,8 @@ class ExecStream:
                 if response is None:
                     raise self._ended_early()
             except asyncio.CancelledError:
+                if self._is_interrupted_by_other_task(call):
+                    continue
                 if self.is_connected:  # not after `close`
                     self._interrupted = call
                 raise
@@ -260,6 +266,7 @@ class ExecStream:
     def close(self) -> None:
         """Close the stream. The command keeps running, unless it has ON_DISCONNECT_KILL."""
         self.is_connected = False
+        self._is_closed = True
         self._interrupted = None
         for task in filter(None, (self._retransmission, self._reading_update)):
             task.cancel()
@@ -272,8 +279,19 @@ class ExecStream:
         assert self._call is not None, "open() comes first"  # noqa: S101
         return self._call
 
+    def _check_not_closed(self) -> None:
+        if self._is_closed:
+            raise WrongStateError(f"disconnected from command {self.exec_id}; attach to it again")
+
+    def _is_interrupted_by_other_task(self, call: RequestStream) -> bool:
+        """Return whether a CancelledError only means that another task has interrupted the call."""
+        # Python 3.10 does not count cancellations, so each one must be passed on.
+        is_cancelled = getattr(asyncio.current_task(), "cancelling", lambda: 1)()
+        return call is self._interrupted and not is_cancelled
+
     async def _open(self) -> None:
         """Open a stream, and wait until the command runs."""
+        self._check_not_closed()
         first: Any = self._start
         is_reading = self._is_reading
         self._request_type = pb.ExecRequest
@@ -311,6 +329,7 @@ class ExecStream:
                 await call.write(self._request_type(resize=self._size))
             if self._is_reading != is_reading:
                 await call.write(self._request_type(reading=self._is_reading))
+            self._check_not_closed()
         except BaseException:
             call.cancel()
             raise
@@ -322,6 +341,7 @@ class ExecStream:
         if started.HasField("exit"):
             self._inlined = [started.exit, *started.output[::-1]]
         self._call = call
+        self._opened_at_s = time.monotonic()
         self.is_connected = not self._inlined
         if lost or self._is_input_at_end:
             # Do not send the input in this task: a command that is blocked until its output is read
@@ -442,6 +462,13 @@ class ExecStream:
             try:
                 if await call.write(self._request_type(**field)):
                     return
+            except asyncio.CancelledError:
+                if self._is_interrupted_by_other_task(call):
+                    await self._resume(call, self._ended_early())
+                    return
+                if call.has_ended and self.is_connected:
+                    self._interrupted = call
+                raise
             except RemoteError as error:
                 await self._resume(call, error)
                 if not is_repeated:
@@ -476,6 +503,9 @@ class ExecStream:
             # After a cancellation the link is fine, so the first attempt needs no backoff.
             needs_backoff = broken is not self._interrupted
             while self._call is broken:
+                was_stable = self.is_connected and time.monotonic() > self._opened_at_s + _STABLE_S
+                if was_stable and not is_recovering(error):
+                    self._reconnection.reset()  # a later outage gets its own timeout
                 self.is_connected = False
                 if needs_backoff:
                     await self._wait_to_resume(error)
