@@ -22,7 +22,13 @@ from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.regions import RegionWatch, set_region
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
-from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError
+from prism_client.errors import ClientError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotServedError,
+    PrismError,
+    QuotaExceededError,
+)
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import NO_WAKE
 from prism_gateway.cluster import Cluster, get_sandbox, public_id
@@ -51,6 +57,10 @@ _PAUSES_MAX: Final = 50
 _RETRY_S: Final = 5.0
 #: The shortest TTL that the API accepts. It is used for an end time in the past.
 _TTL_MIN_S: Final = 0.001
+#: The cluster has refused a pause, or its node has failed. After other errors, it may still happen.
+_FAILED_PAUSE_REASONS: Final = frozenset(
+    {NotServedError.reason, QuotaExceededError.reason, ClientError.reason}
+)
 
 
 def get_retention(fields: Mapping[str, Any]) -> int:
@@ -105,10 +115,12 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
         # Without its memory, a paused sandbox is a stopped one: only its files remain.
         await (handle.pause(to_disk=to_disk) if keeps_memory else handle.stop())
     except PrismError as error:
-        is_refused = error.reason == NotServedError.reason
-        if is_refused and not pauses_at_timeout and (old_end := timeout_end_of(sandbox)):
-            # The sandbox keeps running, so it must still end at its timeout.
-            await _set_expiration(connection, sandbox, old_end)
+        has_failed = error.reason in _FAILED_PAUSE_REASONS
+        if has_failed and not pauses_at_timeout and (old_end := timeout_end_of(sandbox)):
+            # If the sandbox keeps running, it must still end at its timeout.
+            with suppress(PrismError):
+                if (await get_sandbox(connection, sandbox.id)).state == pb.SANDBOX_STATE_READY:
+                    await _set_expiration(connection, sandbox, old_end)
         raise
     if pauses_at_timeout:
         # The next run gets a new timeout, not the remainder of the one that a client has set.

@@ -133,8 +133,8 @@ class Record:
             labels |= _encode(_HOST, self.host.encode())
         if len(labels) > LABELS_MAX - 4:
             raise InvalidArgumentError(
-                "metadata: too large; use up to 50 pairs, and up to 2,000 bytes for those that are "
-                "not valid labels",
+                "metadata: too large; use up to 50 pairs. Pairs that are not valid labels count "
+                "once for each 45 bytes",
                 field="metadata",
             )
         return labels

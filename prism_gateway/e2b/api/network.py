@@ -5,9 +5,9 @@ from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import spec_texts
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
-from prism_client.spec_texts import parse_network
 from prism_contract.egress import NAMES_MAX, RULES_MAX
 from prism_contract.errors import InvalidArgumentError
 from prism_gateway.e2b.fields import get_flag, get_list
@@ -47,19 +47,16 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
             f"network.allowOut: use at most {RULES_MAX} addresses and {NAMES_MAX} names",
             field="network.allowOut",
         )
-    names = [each for each in allowed if any(part.isalpha() for part in each) and ":" not in each]
-    addresses = [each for each in allowed if each not in names]
     # Keep the given rules too, because EVERYWHERE does not include private addresses.
     if not denied:
-        addresses = [*addresses, EVERYWHERE]
-        names = [*names, "*"]
+        allowed = list(dict.fromkeys([*allowed, EVERYWHERE, "*"]))
     # Without rules, the sandbox reaches nothing, but can get rules later.
-    return parse_network(list(dict.fromkeys(addresses)), list(dict.fromkeys(names)))
+    return spec_texts.parse_rules(allowed)
 
 
 def describe_network(network: pb.Network) -> dict[str, Any]:
     """Return where a sandbox may connect to."""
-    allowed = [each.cidr for each in network.allow] + [each.name for each in network.allow_dns]
+    allowed = spec_texts.describe_network(network) if network.allow or network.allow_dns else []
     if EVERYWHERE in allowed:
         return {
             "allowOut": [each for each in allowed if each not in (EVERYWHERE, "*")],
@@ -82,6 +79,6 @@ async def change_network(
     request = pb.UpdateSandboxRequest(
         sandbox=sandbox.id,
         request_id=new_request_id(),
-        network=network or parse_network((), ()),
+        network=network or spec_texts.parse_rules(()),
     )
     await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)

@@ -180,16 +180,18 @@ class SandboxApi:
             )
         handle = AsyncSandbox(connection, sandbox)
         is_running = sandbox.state == pb.SANDBOX_STATE_READY
-        if sandbox.has_saved_memory and keeps_memory is False:
-            # Stop the sandbox first, because the limits of saved programs cannot change.
-            await handle.stop()
+        sizes: SandboxOptions = {}
         if "cpuCount" in fields or "memoryMB" in fields:
             program = (
                 await find_template_settings(connection.to(sandbox), sandbox.spec.image)
                 or TemplateSettings()
             )
-            if sizes := program.parse_limits(fields):
-                await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
+            sizes = program.parse_limits(fields)
+        if sandbox.has_saved_memory and keeps_memory is False:
+            # Stop the sandbox first, because the limits of saved programs cannot change.
+            await handle.stop()
+        if sizes:
+            await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
         has_programs = sandbox.state == pb.SANDBOX_STATE_PAUSED or sandbox.has_saved_memory
         if has_programs and keeps_memory is not False:
             await handle.resume()
@@ -238,7 +240,9 @@ class SandboxApi:
         keeps_memory = get_flag(fields, "memory") is not False
         sandbox = await get_after_move(connection, request.path_params["id"])
         if sandbox.state != pb.SANDBOX_STATE_READY:
-            raise RefusedError(409, f"sandbox {sandbox.id} is paused already")
+            is_paused = sandbox.state in PAUSED_STATES or _is_pausing(sandbox)
+            problem = "is paused already" if is_paused else "does not run yet; try again"
+            raise RefusedError(409, f"sandbox {sandbox.id} {problem}")
         await pause(connection, sandbox, keeps_memory=keeps_memory)
         return Response(status_code=204)
 

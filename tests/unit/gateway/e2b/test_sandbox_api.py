@@ -10,9 +10,15 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import NotFoundError
+from prism_client.errors import ClientError, UnreachableError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+    QuotaExceededError,
+)
 from prism_gateway.e2b import lifecycle
-from prism_gateway.e2b.api import listing, service
+from prism_gateway.e2b.api import listing, network, service
 from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, end_label
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.responses import RefusedError, run_until_first_ends
@@ -163,3 +169,45 @@ async def test_only_a_sandbox_whose_current_timeout_has_ended_is_paused(
     await run_until_first_ends(
         check(), lifecycle.Pauser(Mock(find=lambda _: (connection, ""))).run()
     )
+
+
+@pytest.mark.parametrize(
+    ("error", "state", "keeps_timeout"),
+    [
+        (QuotaExceededError("no disk space"), pb.SANDBOX_STATE_READY, True),
+        (ClientError("it is still READY"), pb.SANDBOX_STATE_READY, True),
+        (ClientError("another client has stopped it"), pb.SANDBOX_STATE_STOPPED, False),
+        (UnreachableError("the pause may still happen"), pb.SANDBOX_STATE_READY, False),
+    ],
+)
+async def test_a_sandbox_that_runs_after_a_failed_pause_keeps_its_timeout(
+    error: PrismError, state: pb.SandboxState, keeps_timeout: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = Mock(pause=AsyncMock(side_effect=error))
+    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(lifecycle, "get_sandbox", AsyncMock(return_value=pb.Sandbox(state=state)))
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
+    sandbox.expire_time.FromSeconds(int(time.time()) + 60)
+    connection = AsyncMock()
+    with pytest.raises(type(error)):
+        await lifecycle.pause(connection, sandbox, keeps_memory=True)
+    assert (connection.call.call_args.args[1].ttl.seconds <= 60) == keeps_timeout
+
+
+async def test_a_refused_connect_keeps_the_saved_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    handle = AsyncMock()
+    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "find_template_settings", AsyncMock(return_value=None))
+    saved = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_SAVED, has_saved_memory=True)
+    with pytest.raises(InvalidArgumentError, match="cpuCount"):
+        await ask(saved, f"POST {PATH}/connect", b'{"memory": false, "cpuCount": 0}')
+    assert not handle.method_calls
+
+
+@pytest.mark.parametrize("rule", ["0.0.0.0/0:443", "10.0.0.0/8/tcp", "example.org:443"])
+def test_a_network_rule_is_described_with_its_ports_and_protocol(rule: str) -> None:
+    fields = {"allowOut": [rule], "denyOut": ["0.0.0.0/0"]}
+    made = network.make_network(fields, has_internet=True)
+    assert made is not None
+    assert network.describe_network(made) == fields
