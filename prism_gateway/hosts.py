@@ -78,7 +78,8 @@ def find_sandbox_port(headers: Headers, domain: str) -> SandboxPort | None:
     by_headers = _find_by_headers(headers)
     if by_host and by_headers and by_host != by_headers:
         raise InvalidArgumentError(
-            "the host and the header E2b-Sandbox-Id name different sandboxes"
+            "the host and the headers E2b-Sandbox-Id and E2b-Sandbox-Port name different sandboxes "
+            "or ports"
         )
     return by_host or by_headers
 

@@ -231,6 +231,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._is_in_head = False
         self._bytes_since_content = 0
         self._stop_timer()
+        # The previous response may have ended after this request began.
+        self._unset_keepalive_if_required()
         self._stored.set(0)
         size = len(self.url) + sum(len(name) + len(value) for name, value in self.headers)
         if size > HEAD_BYTES_MAX:
@@ -256,11 +258,13 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the timeout, and tell the request that is being served."""
+        """Cancel the timeouts, and tell the request that is being served."""
         if self._served is not None and not self._served.response_complete:
             self._served.disconnected = True
             self._served.message_event.set()
         self._stop_timer()
+        # After a reset, Uvicorn's timer would keep the last request in memory for minutes.
+        self._unset_keepalive_if_required()
         self._stored.set(0)
         super().connection_lost(exc)
 
@@ -311,10 +315,10 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
 
     def _refuse(self) -> None:
         """Close the connection, because clients use too much memory."""
-        if not self.close_sent:
+        # Free the buffer now, because the connection can take a long time to close.
+        self.buffer.clear()
+        if not (self.close_sent or self.transport.is_closing()):
             self.close_sent = True
-            # Free the buffer now, because the connection can take a long time to close.
-            self.buffer.clear()
             self.queue.put_nowait({"type": "websocket.disconnect", "code": _TRY_AGAIN_LATER})
             self.transport.write(self.conn.send(CloseConnection(code=_TRY_AGAIN_LATER)))
             self.transport.close()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
+from mcp import Client, MCPError
 from mcp.server.mcpserver.exceptions import ToolError
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -46,6 +47,13 @@ async def test_wrong_arguments_are_named_with_what_to_give(
     with pytest.raises(ToolError) as refused:
         await server.call_tool(tool, arguments)
     assert str(refused.value) == message
+
+
+async def test_there_is_no_endless_stream_of_notifications(server: MCPServer) -> None:
+    async with Client(server) as client:
+        with pytest.raises(MCPError, match="not found"):
+            async with client.listen(tools_list_changed=True):
+                pass
 
 
 def test_an_answer_has_the_usage_only_if_it_is_notable() -> None:

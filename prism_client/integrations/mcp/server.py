@@ -81,7 +81,14 @@ def create_server(connect: Callable[[], Connection], expose: Expose) -> MCPServe
         connect: Returns the connection of the caller. Called for each request.
         expose: Makes a port of a sandbox reachable, and returns its address.
     """
-    server = _Server("prism", instructions=_INSTRUCTIONS, version=__version__, log_level=None)
+    server = _Server(
+        "prism",
+        instructions=_INSTRUCTIONS,
+        version=__version__,
+        log_level=None,
+        # The tools never change. A subscription would hold a connection forever, without a token.
+        subscriptions=False,
+    )
     tools = Tools(connect, expose)
     for tool, annotations in (
         (tools.create_sandbox, _WRITES),

@@ -6,15 +6,16 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import uvicorn
 from wsproto import ConnectionType, WSConnection
-from wsproto.events import Ping, Request, TextMessage
+from wsproto.events import CloseConnection, Ping, Request, TextMessage
 
 from prism_contract.limits import MIB
 from prism_gateway import protocol, websocket_turns
+from prism_gateway.request_buffers import RequestBufferCounter
 from prism_gateway.responses import wait_for_disconnect
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -313,6 +314,41 @@ async def test_a_request_learns_of_a_disconnect_although_another_one_waits() -> 
     peer.http.data_received(REQUEST * 2)
     await peer.close()
     assert peer.kinds == ["http"]
+
+
+async def test_a_connection_that_was_reset_is_not_kept_by_a_timer() -> None:
+    peer = Peer()
+    peer.http.on_response_complete()
+    timer = peer.http.timeout_keep_alive_task
+    peer.http.connection_lost(ConnectionResetError())
+    assert timer is not None
+    assert timer.cancelled()
+
+
+async def test_a_request_that_began_before_the_last_response_ended_is_not_idle() -> None:
+    peer = Peer()
+    peer.http.data_received(REQUEST[:5])
+    peer.http.on_response_complete()
+    timer = peer.http.timeout_keep_alive_task
+    peer.http.data_received(REQUEST[5:])
+    assert timer is not None
+    assert timer.cancelled()
+    await peer.close()
+
+
+async def test_a_websocket_can_be_evicted_after_its_client_has_closed_it(server: Server) -> None:
+    async def answer(scope: Any, receive: Any, send: Any) -> None:
+        await send({"type": "websocket.accept"})
+        await wait_for_disconnect(receive)
+
+    server.application = answer
+    _, _, client = await server.open_websocket()
+    [socket] = server.state.connections
+    socket.data_received(client.send(TextMessage("a", message_finished=False)))
+    socket.data_received(client.send(CloseConnection(1000)))
+    other = RequestBufferCounter(lambda: None)
+    with patch("prism_gateway.request_buffers._HIGH_WATERMARK_BYTES", 0):
+        assert not other.set(0)
 
 
 async def test_a_websocket_cannot_take_the_connection_of_a_response_in_progress() -> None:
