@@ -5,6 +5,7 @@ import base64
 import json
 import runpy
 import signal
+import subprocess
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -234,3 +235,23 @@ async def test_a_command_that_cannot_be_sent_does_not_end_the_run_of_deepagents(
     response = await backend.aexecute("echo \ud83d")
     assert response.exit_code == 126
     assert "UTF-8" in response.output
+
+
+@pytest.mark.parametrize(
+    ("code", "output"),
+    [
+        ("import os; os.dup2(os.open(os.devnull, os.O_WRONLY), 2)", ""),
+        ("import io, sys; sys.stdout = io.TextIOWrapper(sys.stdout.buffer); print(1)", "1\n"),
+        ("import os, sys\nif not os.fork(): sys.exit(3)\nprint(os.wait()[1] >> 8)", "3\n"),
+        ("import os\nif os.fork(): os.wait()", ""),
+        ("class Broken(Exception): __str__ = None\nraise Broken", ""),
+    ],
+    ids=["redirection", "buffer", "child exits", "child returns", "broken exception"],
+)
+def test_code_of_smolagents_does_not_disturb_the_protocol(code: str, output: str) -> None:
+    program = f"{integrations.__path__[0]}/smolagents/program.py"
+    request = json.dumps({"code": code, "end": "END"})
+    command = [sys.executable, "-ISu", program]
+    ended = subprocess.run(command, input=request, capture_output=True, text=True, check=True)
+    assert ended.stderr == f"{output}END"
+    assert len(ended.stdout.splitlines()) == 1

@@ -13,7 +13,7 @@ from smolagents.remote_executors import RemotePythonExecutor
 from smolagents.tools import get_tools_definition_code
 from smolagents.utils import AgentError, truncate_content
 
-from prism_client import Sandbox
+from prism_client import InvalidArgumentError, Sandbox
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError
@@ -65,6 +65,8 @@ class PrismExecutor(RemotePythonExecutor):
     ) -> None:
         super().__init__(list(additional_imports), logger or AgentLogger(), allow_pickle)
         self._code_timeout = to_seconds("code_timeout", code_timeout)
+        if self._code_timeout < 0:
+            raise InvalidArgumentError("code_timeout: must not be negative", field="code_timeout")
         self._session: PythonSession | None = None
         self._faults = FaultLatch()
         self._variables: dict[str, Any] = {}

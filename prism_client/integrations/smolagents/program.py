@@ -19,6 +19,7 @@ import signal
 import sys
 import traceback
 import types
+from contextlib import suppress
 
 
 class Interpreter:
@@ -27,8 +28,14 @@ class Interpreter:
     def __init__(self) -> None:
         self._module = types.ModuleType("__main__")
         self._count = 0
+        self._pid = os.getpid()
         sys.modules["__main__"] = self._module  # for pickle, and for classes that code defines
         signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether this is a child process that the code has forked. It ends with that code."""
+        return os.getpid() != self._pid
 
     def run(self, code: str) -> dict[str, str | None]:
         """Run a piece of code, and return its result as the module's docstring describes it."""
@@ -36,8 +43,10 @@ class Interpreter:
         try:
             signal.signal(signal.SIGINT, signal.default_int_handler)
             return _describe(self._execute(code, f"<code {self._count}>"))
-        except BaseException as error:  # noqa: BLE001  (code may also exit, or be interrupted)
+        except BaseException as error:  # code may also exit, or be interrupted
             signal.signal(signal.SIGINT, signal.SIG_IGN)
+            if self.is_fork:
+                raise
             return _describe_error(error)
         finally:
             signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -62,7 +71,11 @@ def _describe(value: object) -> dict[str, str | None]:
         return {}
     draw = getattr(type(value), "_repr_png_", None)
     image = draw(value) if draw is not None else None
-    return {"text": repr(value), "image": image and base64.b64encode(image).decode()}
+    if isinstance(image, tuple):  # with metadata
+        image = image[0]
+    if isinstance(image, bytes):
+        image = base64.b64encode(image).decode()
+    return {"text": repr(value), "image": image if isinstance(image, str) else None}
 
 
 def _describe_error(error: BaseException) -> dict[str, str | None]:
@@ -70,7 +83,10 @@ def _describe_error(error: BaseException) -> dict[str, str | None]:
     while place is not None and not place.tb_frame.f_code.co_filename.startswith("<code"):
         place = place.tb_next
     lines = traceback.format_exception(type(error), error, place)
-    return {"error": type(error).__name__, "message": str(error), "traceback": "".join(lines)}
+    message = ""
+    with suppress(Exception):  # the code may have defined `__str__`
+        message = str(error)
+    return {"error": type(error).__name__, "message": message, "traceback": "".join(lines)}
 
 
 def main() -> None:
@@ -78,13 +94,19 @@ def main() -> None:
     # Use duplicated descriptors, so that the code and its children cannot disturb the protocol.
     requests = os.fdopen(os.dup(0), encoding="utf-8")
     results = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    output = os.dup(2)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     interpreter = Interpreter()
     for line in requests:
         request = json.loads(line)
         result = interpreter.run(request["code"])
-        os.write(2, request["end"].encode())
+        if interpreter.is_fork:
+            return
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):  # the code may have replaced or closed it
+                stream.flush()
+        os.write(output, request["end"].encode())
         print(json.dumps(result), file=results, flush=True)
 
 
