@@ -26,7 +26,9 @@ export function exactBytes(value: number): string {
 /** "docker.io/library/python:3.12" → "python:3.12". The snapshot of a fork becomes "fork of NAME". */
 export function shortImage(reference: string): string {
   const fork = /^snapshot:\/\/fork-of-(.+)-[0-9a-f]{12}$/.exec(reference);
-  return fork ? `fork of ${fork[1]}` : reference.replace(/^docker\.io\/(library\/)?/, "");
+  if (fork) return `fork of ${fork[1]}`;
+  // The short form must mean the same image: "my.org/app" and "localhost/app" would name a registry.
+  return reference.replace(/^docker\.io\/(library\/(?=[^/]+$)|(?!localhost\/)(?=[^./]+\/))/, "");
 }
 
 /** Escapes control characters, including bidirectional overrides. A sandbox could use them to hide text. */

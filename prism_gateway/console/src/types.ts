@@ -228,5 +228,7 @@ export interface Project {
   name: string;
   quota?: Amounts & { sandboxes?: number; devices?: number; volumes?: number; createsPerSecond?: number };
   usage?: Amounts & { sandboxes?: number; devices?: number; volumes?: number };
+  /** The usage in other regions, which also counts towards the quota. */
+  usageElsewhere?: Project["usage"];
   weight?: number;
 }

@@ -10,8 +10,7 @@ const TTL_S = 3600;
 
 /**
  * Returns the spec of a copy for interactive debugging. The copy is not part of the run, so it must not change the
- * run's volumes, private network or recording. The start command is dropped because it could change the files, and
- * the node selector because the node may be gone.
+ * run's volumes, private network or recording. The start command is dropped because it could change the files.
  */
 function shellSpec(spec: SandboxSpec): SandboxSpec {
   const {
@@ -22,7 +21,6 @@ function shellSpec(spec: SandboxSpec): SandboxSpec {
     ttl: `${TTL_S}s`,
     history: "0s", // overrides the project's default
     network: { ...spec.network, private: undefined },
-    nodeSelector: Object.fromEntries(Object.entries(spec.nodeSelector ?? {}).filter(([key]) => key !== "prism/node")),
     downloads: downloads?.startsWith("record:") ? "cache" : downloads,
   };
 }

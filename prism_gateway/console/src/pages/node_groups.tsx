@@ -29,23 +29,26 @@ const GROUPS_MAX = 20;
 const DECISIONS = 4;
 const SHOWN_MS = 3600_000;
 
-async function load(signal: AbortSignal): Promise<NodeGroup[]> {
+async function load(signal: AbortSignal): Promise<{ shown: NodeGroup[]; total: number }> {
   const { groups = [] } = await get<{ groups?: NodeGroup[] }>("/v1/nodeGroups", {}, signal);
   // The list does not include the notes, so get each group separately.
-  return Promise.all(
+  const shown = await Promise.all(
     groups.slice(0, GROUPS_MAX).map(({ name }) => get<NodeGroup>(`/v1/nodeGroups/${encodeSegment(name)}`, {}, signal)),
   );
+  return { shown, total: groups.length };
 }
 
 /** Shows nothing if the cluster has no node groups. */
 export function NodeGroups() {
   const { data, error, reload } = useData(load, "node groups");
   usePolling({ data, error, reload }, RELOAD_MS);
-  if (!data?.length) return null;
+  if (!data?.total) return null;
   return (
     <section>
       <h2>Node groups</h2>
-      {data.map((group) => <Group key={group.name} group={group} />)}
+      {error && <p class="note">This may be out of date: {error.message}</p>}
+      {data.shown.map((group) => <Group key={group.name} group={group} />)}
+      {data.total > GROUPS_MAX && <p class="quiet">These are {GROUPS_MAX} of {count(data.total)} groups.</p>}
     </section>
   );
 }

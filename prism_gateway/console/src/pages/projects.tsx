@@ -20,8 +20,12 @@ function readQuota(form: FormData): object {
   };
 }
 
-const share = (used: string, limit: number | undefined, format: (value: number) => string) =>
-  limit ? `${used} of ${format(limit)}` : used;
+/** Returns a text such as "12 of 100", or "12" if there is no limit. */
+function share(project: Project, name: keyof NonNullable<Project["usage"]>, format: (value: number) => string): string {
+  const used = format((project.usage?.[name] ?? 0) + (project.usageElsewhere?.[name] ?? 0));
+  const limit = project.quota?.[name];
+  return limit ? `${used} of ${format(limit)}` : used;
+}
 
 export function ProjectsPage() {
   const isOperator = useRole("OPERATOR");
@@ -43,36 +47,35 @@ export function ProjectsPage() {
         <table class="list">
           <thead><tr><th>Name</th><th>Sandboxes</th><th class="wide">CPU</th><th class="wide">Memory</th><th class="wide">Disk</th><th class="wide">Devices</th><th class="wide">Volumes</th><th>Weight</th><th><span class="hidden">Actions</span></th></tr></thead>
           <tbody>
-            {projects.map((each) => {
-              const { usage = {}, quota = {} } = each;
-              return (
-                <tr key={each.name}>
-                  <td>{each.name}</td>
-                  <td>{share(count(usage.sandboxes), quota.sandboxes, count)}</td>
-                  <td class="wide">{share(cores(usage.cpuMillicores), quota.cpuMillicores, cores)}</td>
-                  <td class="wide">{share(bytes(usage.memoryBytes), quota.memoryBytes, bytes)}</td>
-                  <td class="wide">{share(bytes(usage.diskBytes), quota.diskBytes, bytes)}</td>
-                  <td class="wide">{share(count(usage.devices), quota.devices, count)}</td>
-                  <td class="wide">{share(count(usage.volumes), quota.volumes, count)}</td>
-                  <td>{each.weight || 1}</td>
-                  <td class="end">
-                    {isOperator && (
-                      <Menu label={`Actions for ${each.name}`}>
-                        <button type="button" onClick={() => setEdited(each)}>Change the limits…</button>
-                        {each.name !== "default" && (
-                          <button type="button" class="danger" onClick={() => setRemoved(each)}>Delete…</button>
-                        )}
-                      </Menu>
-                    )}
-                  </td>
-                </tr>
-              );
-            })}
+            {projects.map((each) => (
+              <tr key={each.name}>
+                <td>{each.name}</td>
+                <td>{share(each, "sandboxes", count)}</td>
+                <td class="wide">{share(each, "cpuMillicores", cores)}</td>
+                <td class="wide">{share(each, "memoryBytes", bytes)}</td>
+                <td class="wide">{share(each, "diskBytes", bytes)}</td>
+                <td class="wide">{share(each, "devices", count)}</td>
+                <td class="wide">{share(each, "volumes", count)}</td>
+                <td>{each.weight || 1}</td>
+                <td class="end">
+                  {isOperator && (
+                    <Menu label={`Actions for ${each.name}`}>
+                      <button type="button" onClick={() => setEdited(each)}>Change the limits…</button>
+                      {each.name !== "default" && (
+                        <button type="button" class="danger" onClick={() => setRemoved(each)}>Delete…</button>
+                      )}
+                    </Menu>
+                  )}
+                </td>
+              </tr>
+            ))}
           </tbody>
         </table>
       )}
       {projects.length > 0 && (
-        <p class="machine">CPU, memory and disk are the sums of the limits of a project's sandboxes, not their current usage.</p>
+        <p class="machine">
+          CPU, memory and disk are the sums of the limits of a project's sandboxes, not their current usage. Disk includes its volumes.
+        </p>
       )}
       <Incomplete list={data} command="prismctl project ls" />
       {isAlone && isOperator && (
@@ -91,7 +94,7 @@ export function ProjectsPage() {
             reload();
           }}
         >
-          <p>This works only when it has no sandboxes and no volumes.</p>
+          <p>Its tokens, secrets, histories and saved images are deleted with it. It must have no sandboxes, volumes or snapshots.</p>
         </Dialog>
       )}
     </>

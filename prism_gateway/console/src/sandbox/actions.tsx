@@ -80,9 +80,18 @@ export function SandboxActions({ sandbox, isShort, onChange }: {
   );
 }
 
-/** Creates a sandbox with the spec of a snapshot. Its ports are not public, even if those of the original are. */
+/**
+ * Creates a sandbox with the spec of a snapshot, by the rules of `inherit` in prism_contract/specs.py. It inherits
+ * neither the original's public ports nor its node, which may be gone.
+ */
 export async function createCopy(spec: SandboxSpec, name: string): Promise<Sandbox> {
-  const copied = { ...spec, labels: copiedLabels(spec.labels) };
+  const { onNodeLoss, unprotectedReason, ...kept } = spec;
+  const copied = {
+    ...kept,
+    labels: copiedLabels(spec.labels),
+    nodeSelector: { ...spec.nodeSelector, "prism/node": undefined },
+    defaultOnNodeLoss: onNodeLoss === "ON_NODE_LOSS_LOST" ? undefined : onNodeLoss,
+  };
   const body = { name, spec: copied };
   return (await request("POST", address("/v1/sandboxes", inRegion(chosenRegion())), body)).json();
 }
