@@ -74,6 +74,8 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     )
     # Names of nodes cannot contain "_", so it separates two names without ambiguity.
     file = "-".join([role.value, *(["_".join(nodes)] if nodes else [])])
+    if file.endswith("-key"):  # it would be the name of another certificate's key
+        file += "_"
     path = directory / f"{file}.pem"
     _write(directory / f"{file}-key.pem", issued.key_pem())
     _write(path, issued.certificate_pem())

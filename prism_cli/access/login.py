@@ -139,8 +139,13 @@ def whoami(settings: Settings) -> None:
 
 def _end_login(config: ClientConfig) -> None:
     """Revoke the token of a login, if the cluster can be reached and still knows it."""
+    # The token may be for another project than the chosen one, and the region may be unreachable.
     config = replace(
-        config, timeout_s=_REVOKE_TIMEOUT_S, connect_timeout_s=_REVOKE_CONNECT_TIMEOUT_S
+        config,
+        project="",
+        region="",
+        timeout_s=_REVOKE_TIMEOUT_S,
+        connect_timeout_s=_REVOKE_CONNECT_TIMEOUT_S,
     )
     try:
         with Client(config) as client:

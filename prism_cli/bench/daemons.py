@@ -42,7 +42,8 @@ class DaemonMeter:
         pids = _listening_pids()
         for name, address in sorted(self._addresses.items()):
             host, _, port = address.rpartition(":")
-            if pid := pids.get((host.strip("[]"), port)):
+            host = "127.0.0.1" if host == "localhost" else host.strip("[]")
+            if pid := pids.get((host, port)):
                 with suppress(psutil.Error):
                     process = psutil.Process(pid)
                     times = process.cpu_times()
@@ -55,7 +56,7 @@ class DaemonMeter:
 def _listening_pids() -> dict[tuple[str, str], int | None]:
     """Return the process that listens on each host and port of this machine."""
     own = [each.address for interface in psutil.net_if_addrs().values() for each in interface]
-    own += ("localhost", socket.gethostname())
+    own.append(socket.gethostname())
     return {
         (host, str(each.laddr.port)): each.pid
         for each in psutil.net_connections("tcp")

@@ -73,3 +73,15 @@ def test_a_certificate_names_the_authority_of_the_key_that_signs_it(
     refused = CliRunner().invoke(app, ["cert", "issue", "control"])
     assert refused.exit_code == 2
     assert "the authority cannot be read" in refused.stderr
+
+
+@pytest.mark.parametrize(("first", "second"), [("agent", "agent/key"), ("agent/a", "agent/a-key")])
+def test_a_certificate_does_not_replace_the_key_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, second: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    cert("init")
+    cert("issue", first)
+    before = {path: path.read_bytes() for path in Path("certificates").iterdir()}
+    cert("issue", second)
+    assert {path: path.read_bytes() for path in before} == before

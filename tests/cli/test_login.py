@@ -2,7 +2,7 @@
 
 import socket
 from socketserver import TCPServer
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from prism.access.v1 import login_pb2 as pb
@@ -46,3 +46,14 @@ def test_a_logout_removes_the_token_for_all_addresses_of_its_login(
     assert find_token([fake.address, "node2:8008"]) == ""
     assert find_renewal(["node2:8008"]) is None
     assert find_token(["other:8008"]) == "prism_b"
+
+
+def test_a_logout_revokes_the_token_whichever_project_and_region_are_chosen(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = MagicMock()
+    monkeypatch.setattr("prism_cli.access.login.Client", client)
+    store_token([fake.address], "prism_a")
+    inline("logout", "--project", "other", "--region", "west")
+    (config,) = client.call_args.args
+    assert config.metadata == (("authorization", "Bearer prism_a"),)
