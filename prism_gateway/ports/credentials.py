@@ -111,16 +111,13 @@ def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credenti
             cookie of a browser.
     """
     headers = Headers(scope["headers"])
-    parts = [part for part in scope["query_string"].split(b"&") if part]
-    in_query = [part for part in parts if part.startswith(_QUERY)]
-    if in_query:
-        scope["query_string"] = b"&".join(part for part in parts if not part.startswith(_QUERY))
+    in_query = remove_tickets(scope)
     if secret := headers.get(TOKEN):
         credentials = Credentials(secret)
     elif ticket:
         credentials = Credentials(ticket, is_link=True)
     elif in_query:
-        text = in_query[0].removeprefix(_QUERY).decode("latin-1")
+        text = in_query[0].decode("latin-1")
         credentials = Credentials(text, wants_cookie=is_page(scope), is_link=True)
     elif secret := _find_cookie(headers):
         _refuse_other_sites(scope, headers)
@@ -134,6 +131,15 @@ def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credenti
         if found is None or (found.sandbox_id, found.port) != (target.sandbox, target.port):
             raise bad_link(403, target)
     return credentials
+
+
+def remove_tickets(scope: Scope) -> list[bytes]:
+    """Remove the tickets from the query of a request, and return them."""
+    parts = [part for part in scope["query_string"].split(b"&") if part]
+    found = [part.removeprefix(_QUERY) for part in parts if part.startswith(_QUERY)]
+    if found:
+        scope["query_string"] = b"&".join(part for part in parts if not part.startswith(_QUERY))
+    return found
 
 
 def bad_link(status: int, target: SandboxPort) -> RefusedError:

@@ -16,9 +16,11 @@ from prism_gateway.ports import paths
 from prism_gateway.ports.credentials import (
     NEW_HOST,
     Access,
+    Credentials,
     bad_link,
     find_credentials,
     is_page,
+    remove_tickets,
     replace_name,
     send_cookie,
 )
@@ -130,12 +132,17 @@ class PortProxy:
         ticket: str,
         until_answered: ExitStack,
     ) -> None:
+        program: ProgramConnection | None = None
         try:
             target = await replace_name(self._cluster, scope, target)
             connection, sandbox_id = self._cluster.find(target.sandbox)
             sandbox_port = SandboxPort(sandbox_id, target.port)
-            credentials = find_credentials(scope, sandbox_port, ticket)
             access = await self._check(connection, sandbox_port, scope)
+            if access.is_open:
+                remove_tickets(scope)
+                credentials = Credentials("")
+            else:
+                credentials = find_credentials(scope, sandbox_port, ticket)
             if not access.is_open and not credentials.secret:
                 raise access.refusal or RefusedError(
                     401,
@@ -144,16 +151,18 @@ class PortProxy:
                     "header Prism-Token",
                 )
             until_answered.enter_context(self._cluster.charge(connection))
-            secret = "" if access.is_open else credentials.secret
             tunnel = Tunnel(
-                connection, sandbox_port, secret, self._permissions, self._idle_timeout_s
+                connection,
+                sandbox_port,
+                credentials.secret,
+                self._permissions,
+                self._idle_timeout_s,
             )
             if access.new_host:
                 scope[NEW_HOST] = access.new_host
-            needs_cookie = credentials.wants_cookie and not access.is_open
             if (
                 _can_repeat(scope)
-                and not needs_cookie
+                and not credentials.wants_cookie
                 and (program := self._pool.take(tunnel.key))
                 and await self._reuse(program, scope, receive, send)
             ):
@@ -166,7 +175,7 @@ class PortProxy:
                     raise bad_link(401, sandbox_port) from None
                 raise
         except PrismError as error:
-            if error.reason not in _REASONS:
+            if error.reason not in _REASONS or (program is not None and program.has_answered):
                 raise
             message = _REASONS[error.reason]
             if is_page(scope):
@@ -179,7 +188,7 @@ class PortProxy:
             body = {"sandboxId": target.sandbox, "port": target.port, "code": 502}
             await send_json(send, 502, {**body, "message": message})
             return
-        if scope["type"] == "http" and not needs_cookie:
+        if scope["type"] == "http" and not credentials.wants_cookie:
             await self._exchange(ProgramConnection(tunnel), scope, receive, send)
             return
         try:

@@ -69,6 +69,8 @@ class Tunnel:
         #: The connection to the agent; None means that the data pass a control node.
         self.direct: DirectStream | None = None
         self._stream: RequestStream | None = None
+        #: Keeps the parts of one write together: a pong must not get into a WebSocket frame.
+        self._writing = asyncio.Lock()
         self._idle_timeout_s = idle_timeout_s
         #: The timeout of `read`.
         self._read_timeout: asyncio.Timeout | None = None
@@ -228,9 +230,10 @@ class Tunnel:
         if self.direct is not None:
             await self.direct.write(data)
         else:
-            for begin in range(0, len(data), _PART_BYTES):
-                part = data[begin : begin + _PART_BYTES]
-                await self._opened.write(pb.ForwardPortRequest(data=part))
+            async with self._writing:
+                for begin in range(0, len(data), _PART_BYTES):
+                    part = data[begin : begin + _PART_BYTES]
+                    await self._opened.write(pb.ForwardPortRequest(data=part))
         if (
             self._read_timeout is not None
             and self._idle_timeout_s

@@ -190,7 +190,7 @@ async def _receive(program: WSConnection, tunnel: Tunnel) -> None:
     data = await tunnel.read()
     try:
         program.receive_data(data or None)
-    except RemoteProtocolError as error:
+    except (RemoteProtocolError, UnicodeError) as error:
         raise RefusedError(502, f"the program in the sandbox sent no WebSocket: {error}") from None
     if not data:
         raise RefusedError(502, "the program in the sandbox has closed the connection")

@@ -178,7 +178,7 @@ class VolumeContents:
     async def _read(self, request: Request) -> Response:
         file = await self._open(request)
         reading = pb.ReadFileRequest(sandbox=file.sandbox.id, path=file.path)
-        return _FileResponse(file.connection, reading)
+        return _FileResponse(self._cluster, file.connection, reading)
 
     async def _write(self, request: Request) -> Response:
         file = await self._open(request)
@@ -188,7 +188,8 @@ class VolumeContents:
                 await file.stat()
                 raise AlreadyExistsError(f"{shorten(file.path)} exists already; use force")
         first = pb.WriteFileRequest(sandbox=file.sandbox.id, path=file.path)
-        await write_file(file.connection, first, read_chunks(request.receive))
+        with self._cluster.charge(file.connection):
+            await write_file(file.connection, first, read_chunks(request.receive))
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()), 201)
 
@@ -196,13 +197,17 @@ class VolumeContents:
 class _FileResponse(Response):
     """Responds with the contents of a file."""
 
-    def __init__(self, connection: Connection, reading: pb.ReadFileRequest) -> None:
+    def __init__(
+        self, cluster: Cluster, connection: Connection, reading: pb.ReadFileRequest
+    ) -> None:
+        self._cluster = cluster
         self._connection = connection
         self._reading = reading
 
     async def __call__(self, _scope: Any, receive: Any, send: Any) -> None:
         """Send the response."""
-        await send_file(self._connection, self._reading, receive, send)
+        with self._cluster.charge(self._connection):
+            await send_file(self._connection, self._reading, receive, send)
 
 
 def _get_attributes(fields: Mapping[str, Any]) -> tuple[int | None, int | None, int | None]:

@@ -1,4 +1,4 @@
-"""Which volumes and sandboxes the E2B API for volumes deletes."""
+"""Which volumes and sandboxes the E2B API for volumes deletes, and which requests it refuses."""
 
 from unittest.mock import AsyncMock, Mock
 
@@ -7,8 +7,8 @@ from prism.access.v1.access_pb2 import Caller
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1.volume_pb2 import Volume
 
-from prism_contract.errors import NotFoundError
-from prism_gateway.e2b.volumes import host
+from prism_contract.errors import NotFoundError, TooManyCallsError
+from prism_gateway.e2b.volumes import contents, host
 from prism_gateway.e2b.volumes.names import project_of
 from prism_gateway.e2b.volumes.service import Volumes
 
@@ -44,3 +44,24 @@ async def test_a_sandbox_that_cannot_serve_files_is_deleted_by_id_and_replaced(
     monkeypatch.setattr(host, "start_sandbox", AsyncMock(return_value=(None, pb.Sandbox(id="new"))))
     assert (await host.open_volume(connection, VOLUME, "busybox")).id == "new"
     assert connection.call.call_args.args[1].sandbox == "old"
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+async def test_transfers_count_for_the_limit_of_requests_of_their_project(
+    monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setattr(contents, "find_volume", AsyncMock(return_value=VOLUME))
+    monkeypatch.setattr(host, "open_volume", AsyncMock(return_value=pb.Sandbox(id="sb-1")))
+    cluster = Mock()
+    cluster.charge.side_effect = TooManyCallsError("the limit is reached")
+    routes = contents.VolumeContents(cluster, AsyncMock()).routes()
+    [route] = (it for it in routes if it.path.endswith("/file") and method in (it.methods or ()))
+    scope = {
+        "type": "http",
+        "method": method,
+        "path_params": {"id": "data"},
+        "query_string": b"path=a&force=true" if method == "PUT" else b"path=a",
+        "headers": [(b"authorization", b"Bearer token")],
+    }
+    with pytest.raises(TooManyCallsError):
+        await route.app(scope, AsyncMock(), AsyncMock())

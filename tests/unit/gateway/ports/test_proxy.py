@@ -1,6 +1,7 @@
 """The proxy for ports, between a fake client and a fake program."""
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -8,7 +9,7 @@ import pytest
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Request, TextMessage
 
-from prism_contract.errors import PrismError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports import proxy, websocket
 from prism_gateway.ports.credentials import Access
@@ -120,3 +121,42 @@ async def test_a_request_that_wakes_a_sandbox_starts_the_program_of_its_port(
     ports = proxy.PortProxy(cluster, Mock(), check, {TARGET.port: starter}, 60)
     await ports.app_for(TARGET)(request(), AsyncMock(), AsyncMock())
     starter.assert_awaited_once()
+
+
+@pytest.mark.parametrize("cookie", [b"prism-port=earlier", b"prism-port=not valid"])
+async def test_a_public_port_ignores_the_cookie_of_an_earlier_link(
+    monkeypatch: pytest.MonkeyPatch, cookie: bytes
+) -> None:
+    tunnel = AsyncMock(close=Mock(), read_ahead=Mock())
+    tunnel.read.return_value = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(proxy, "Tunnel", lambda *_: tunnel)
+    cluster = MagicMock(find=lambda name: (None, name))
+    ports = proxy.PortProxy(cluster, Mock(), AsyncMock(return_value=Access(is_open=True)), {}, 60)
+    headers = [(b"cookie", cookie), (b"sec-fetch-site", b"same-site")]
+    for query in (b"", b"prism-ticket=secret"):
+        tunnel.is_readable = True
+        scope = {**request(), "query_string": query, "headers": headers}
+        await ports.app_for(TARGET)(scope, AsyncMock(), AsyncMock())
+        assert tunnel.write.call_args.args[0].startswith(b"GET / HTTP/1.1")
+
+
+async def test_no_second_response_follows_one_that_has_begun_on_a_reused_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+    tunnel = AsyncMock(is_readable=False, close=Mock(), read_ahead=Mock())
+    tunnel.read.side_effect = [answer, answer[:-1], SandboxGoneError("it was deleted")]
+    monkeypatch.setattr(proxy, "Tunnel", lambda *_: tunnel)
+    cluster = MagicMock(find=lambda name: (None, name))
+    cluster.charge.return_value = nullcontext()
+    ports = proxy.PortProxy(cluster, Mock(), AsyncMock(return_value=Access(is_open=True)), {}, 60)
+    await ports.app_for(TARGET)(request(), AsyncMock(), AsyncMock())
+    with pytest.raises(SandboxGoneError):
+        await ports.app_for(TARGET)(request(), AsyncMock(), AsyncMock())
+
+
+async def test_a_handshake_that_is_not_ascii_is_an_error_of_the_program() -> None:
+    tunnel = AsyncMock()
+    tunnel.read.return_value = b"HTTP/1.1 101 Yes\r\nSec-WebSocket-Protocol: \xff\r\n\r\n"
+    with pytest.raises(PrismError, match="sent no WebSocket"):
+        await websocket.forward_websocket(tunnel, request(), AsyncMock(), AsyncMock())

@@ -37,7 +37,7 @@ SECRET = b"DELETE / HTTP/1.1\r\n\r\n"  # chosen by the agent
 
 
 class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer, direct_pb2_grpc.GrantServiceServicer):
-    """Allows direct connections, or forwards data to a program that says "control"."""
+    """Allows direct connections, or forwards data to a program that says "control" and echoes."""
 
     def __init__(self) -> None:
         #: Address of the agent; empty: it is in another region.
@@ -63,8 +63,8 @@ class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer, direct_pb2_grpc.Grant
         response.connected.SetInParent()
         yield response
         yield pb.ForwardPortResponse(data=b"control")
-        async for _ in request_iterator:
-            pass
+        async for request in request_iterator:
+            yield pb.ForwardPortResponse(data=request.data)
 
 
 class Setup:
@@ -129,6 +129,18 @@ async def test_an_agent_behind_a_firewall_is_remembered(setup: Setup) -> None:
         setup.control.agent = "{}:{}".format(*closed.getsockname())
         assert [await setup.read() for _ in range(2)] == [b"control"] * 2
     assert setup.control.calls == [True, False, False]
+
+
+async def test_concurrent_writes_through_a_control_node_are_not_mixed(setup: Setup) -> None:
+    tunnel = await setup.open()
+    message = bytes(300_000)
+    writes = asyncio.gather(tunnel.write(message), tunnel.write(b"pong"))
+    received = b""
+    while len(received) < len(b"control" + message + b"pong"):
+        received += await tunnel.read()
+    await writes
+    tunnel.close()
+    assert received.index(b"pong") == len(b"control" + message)
 
 
 async def test_other_services_get_no_request(setup: Setup) -> None:
