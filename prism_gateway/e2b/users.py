@@ -12,6 +12,7 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.streams import archives
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import KIB
+from prism_contract.numerals import is_integer, parse_integer
 
 USER: Final = "user"
 HOME: Final = f"/home/{USER}"
@@ -25,10 +26,14 @@ SUDOERS: Final = f"{USER} ALL=(ALL:ALL) NOPASSWD: ALL"
 
 
 async def add_user(connection: Connection, sandbox_id: str) -> None:
-    """Add `user` with a home directory to a new sandbox, unless its image has it."""
+    """Add `user` and its home directory to a new sandbox, unless its image has them."""
     files = AsyncFiles(connection, sandbox_id)
     users = await _read(files, "/etc/passwd")
-    if f"\n{USER}:" in f"\n{users}":
+    if account := next((fields for fields in _lines(users) if fields[0] == USER), None):
+        # `useradd` creates no home directory by default, but commands begin there.
+        ids = [parse_integer(each) for each in account[2:4] if is_integer(each)]
+        if len(ids) == 2 and not await files.exists(HOME):
+            await _write_archive(connection, sandbox_id, _make_archive(ids[0], ids[1], {}))
         return
     groups = await _read(files, "/etc/group")
     used = {fields[2] for text in (users, groups) for fields in _lines(text) if len(fields) > 2}
@@ -40,7 +45,7 @@ async def add_user(connection: Connection, sandbox_id: str) -> None:
         "etc/group": (group, 0o644),
         f"etc/sudoers.d/{USER}": (f"{SUDOERS}\n", 0o440),
     }
-    await _write_archive(connection, sandbox_id, _make_archive(number, files_of_etc))
+    await _write_archive(connection, sandbox_id, _make_archive(number, number, files_of_etc))
 
 
 def _lines(text: str) -> list[list[str]]:
@@ -62,11 +67,12 @@ async def _read(files: AsyncFiles, path: str) -> str:
     return content.decode(errors="surrogateescape")
 
 
-def _make_archive(number: int, files: dict[str, tuple[str, int]]) -> bytes:
+def _make_archive(user_id: int, group_id: int, files: dict[str, tuple[str, int]]) -> bytes:
     """Return a tar archive with the home directory of the user, and with files.
 
     Args:
-        number: Id of the user.
+        user_id: Id of the user.
+        group_id: Id of its group.
         files: The contents and the permissions of the files, by their names.
     """
     buffer = io.BytesIO()
@@ -82,7 +88,8 @@ def _make_archive(number: int, files: dict[str, tuple[str, int]]) -> bytes:
         entry.type = tarfile.DIRTYPE
         entry.mode = 0o755
         entry.mtime = int(time.time())
-        entry.uid = entry.gid = number
+        entry.uid = user_id
+        entry.gid = group_id
         archive.addfile(entry)
     return buffer.getvalue()
 

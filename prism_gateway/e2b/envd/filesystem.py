@@ -147,9 +147,8 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
                 return
             for event in events:
                 entry: _Message = {}
-                if wants_entry:
-                    with suppress(NotFoundError):
-                        entry = {"entry": await _describe(call, await _stat(call, event.path))}
+                if wants_entry and (info := await _find(call, event.path)):
+                    entry = {"entry": await _describe(call, info)}
                 for name, kind in _translate(event, path):
                     has_entry = entry and posixpath.join(path, name) == event.path
                     yield {
@@ -184,6 +183,16 @@ async def _stat(call: SandboxCall, path: str) -> pb.FileInfo:
     return found
 
 
+async def _find(call: SandboxCall, path: str) -> pb.FileInfo | None:
+    """Like `_stat`, but return None if the path leads to no file."""
+    try:
+        return await _stat(call, path)
+    except SandboxRestoredError:
+        raise
+    except (NotFoundError, WrongStateError, InvalidArgumentError):
+        return None
+
+
 async def _describe(call: SandboxCall, info: pb.FileInfo) -> dict[str, Any]:
     """Return the description of a file. For a link it has the type and the path of the target."""
     is_link = info.type == pb.FILE_TYPE_SYMLINK
@@ -202,7 +211,7 @@ async def _describe(call: SandboxCall, info: pb.FileInfo) -> dict[str, Any]:
         entry["metadata"] = metadata
     if is_link:
         target = await _follow_links(call, info)
-        entry.update(isSymlink=True, symlinkTarget=target.path)
+        entry.update(isSymlink=True, symlinkTarget=posixpath.normpath(target.path))
         entry["type"] = _TYPES.get(target.type, "FILE_TYPE_UNSPECIFIED")
     return entry
 
@@ -212,13 +221,11 @@ async def _follow_links(call: SandboxCall, info: pb.FileInfo) -> pb.FileInfo:
     for _ in range(_LINKS_MAX):
         if info.type != pb.FILE_TYPE_SYMLINK:
             break
-        target = posixpath.normpath(posixpath.join(posixpath.dirname(info.path), info.link_target))
-        try:
-            info = await _stat(call, target)
-        except SandboxRestoredError:
-            raise
-        except (NotFoundError, WrongStateError, InvalidArgumentError):
+        # Only the node can resolve "..", because the directory may be a link too.
+        target = posixpath.join(posixpath.dirname(info.path), info.link_target)
+        if (found := await _find(call, target)) is None:
             return pb.FileInfo(path=target, type=pb.FILE_TYPE_SYMLINK)
+        info = found
     return info
 
 

@@ -182,7 +182,7 @@ async def _send(call: SandboxCall, exec_id: str, data: bytes) -> None:
 
 
 def _input_of(message: _Message) -> bytes:
-    return get_bytes(message, "pty" if "pty" in message else "stdin")
+    return get_bytes(message, "stdin" if message.get("pty") is None else "pty")
 
 
 async def _running(call: SandboxCall) -> list[pb.ExecInfo]:

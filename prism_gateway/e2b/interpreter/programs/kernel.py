@@ -96,19 +96,22 @@ class KernelRunner:
         spec = find_kernel(language)
         if spec is None:
             raise LookupError("the image has no Jupyter kernel for " + language)
-        self.language = language
+        self.language = spec["language"].lower()  # the client may have named the kernel
         self.send = send
         self.count = 0
         # Kernel and client read the file only when they start.
         with tempfile.TemporaryDirectory(prefix="kernel-") as directory:
             self.connect(spec, os.path.join(directory, "connection.json"))
-        if language == "python":
+        if self.language == "python":
             self.run_silently(f"exec(open({SETUP!r}).read(), {{}})")
 
     def connect(self, spec, path):
         """Start the kernel, and wait until it answers."""
         write_connection_file(path)
         command = [each.replace("{connection_file}", path) for each in spec["argv"]]
+        # As in Jupyter: pip writes "python" into the spec, but many images have only `python3`.
+        if command[0] == "python":
+            command[0] = sys.executable
         self.process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, env=dict(os.environ, **spec.get("env", {}))
         )
@@ -140,6 +143,10 @@ class KernelRunner:
         """Run code with additional environment variables."""
         # SIGINT is meant for the kernel, which is in the same process group.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
+        if environment and self.language not in VARIABLES:
+            value = f"envs cannot be set for {self.language}; set them when you create the sandbox"
+            self.send({"type": "error", "name": "ContextError", "value": value, "traceback": ""})
+            return
         self.set_variables(environment)
         has_failed = False
         for kind, content in self.execute(code, silent=False):

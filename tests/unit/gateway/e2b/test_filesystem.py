@@ -1,5 +1,7 @@
 """Paths, directories and watches of sandboxes and volumes."""
 
+import io
+import tarfile
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -8,12 +10,15 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.models import FileEvent
+from prism_client.aio.streams import archives
 from prism_contract.errors import (
     AlreadyExistsError,
     InvalidArgumentError,
     NotFoundError,
     PrismError,
+    WrongStateError,
 )
+from prism_gateway.e2b import users
 from prism_gateway.e2b.envd import file_contents, filesystem, owners, watchers
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.volumes import contents
@@ -108,3 +113,37 @@ async def test_an_invalid_mode_leaves_the_file_of_a_volume_unchanged(
     with pytest.raises(InvalidArgumentError, match="mode"):
         await dict(routes)["PUT /volumecontent/{id}/file"](request)
     write.assert_not_called()
+
+
+@pytest.mark.parametrize("has_home", [False, True])
+async def test_the_user_of_an_image_gets_a_missing_home_directory(
+    has_home: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(AsyncFiles, "read_bytes", AsyncMock(return_value=b"user:x:7:8::/app:sh"))
+    monkeypatch.setattr(AsyncFiles, "exists", AsyncMock(return_value=has_home))
+    send = AsyncMock(return_value=Mock(problems=[]))
+    monkeypatch.setattr(archives, "send", send)
+    await users.add_user(Mock(), "sb-1")
+    written = []
+    for call in send.call_args_list:
+        with tarfile.open(fileobj=io.BytesIO(call.args[1].data)) as archive:
+            written += [(each.name, each.uid, each.gid) for each in archive]
+    assert written == ([] if has_home else [("home/user", 7, 8)])
+
+
+async def test_the_node_resolves_the_parent_directories_in_a_link() -> None:
+    link = pb.FileInfo(path="/bin/b", type=pb.FILE_TYPE_SYMLINK, link_target="../share")
+    files = {"/bin/b": link, "/bin/../share": DIRECTORY}  # /bin is a link to /usr/bin
+    connection = Mock(call=AsyncMock(side_effect=lambda _, request: files[request.path]))
+    found = await filesystem.get(SandboxCall(connection, "sb-1", "user"), {"path": "/bin/b"})
+    assert found["entry"]["type"] == "FILE_TYPE_DIRECTORY"
+
+
+async def test_a_watch_survives_a_directory_that_a_file_has_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    receive = AsyncMock(side_effect=[[], [FileEvent("removed", "/a/b/c", False)], None])
+    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock(receive=receive))
+    call = call_with(WrongStateError("not a directory", reason="FILE_ENOTDIR"))
+    messages = [each async for each in filesystem.watch(call, {"path": "/a", "includeEntry": True})]
+    assert messages[1:] == [{"filesystem": {"name": "b/c", "type": "EVENT_TYPE_REMOVE"}}]

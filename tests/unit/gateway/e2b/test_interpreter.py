@@ -207,3 +207,17 @@ def test_a_cell_that_waits_for_another_keeps_its_connection_or_is_dropped(
     answers = iter((True, False))
     assert list(bash.context.run("echo b", {}, lambda: next(answers))) == [{"type": "keepalive"}]
     assert list(first)[-1]["execution_count"] == 1
+
+
+def test_a_kernel_for_python_needs_no_command_with_the_name_python(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name in ("jupyter_client", "jupyter_client.connect", "jupyter_client.kernelspec"):
+        monkeypatch.setitem(sys.modules, name, MagicMock())
+    kernel = importlib.import_module("prism_gateway.e2b.interpreter.programs.kernel")
+    spec = {"argv": ["python", "-m", "ipykernel_launcher"], "language": "python"}
+    monkeypatch.setattr(kernel, "find_kernel", lambda _: spec)
+    monkeypatch.setattr(kernel.subprocess, "Popen", lambda command, **_: sys.exit(command[0]))
+    with pytest.raises(SystemExit) as started:
+        kernel.KernelRunner("python", print)
+    assert started.value.code == sys.executable
