@@ -53,7 +53,7 @@ export const count = (value: number | undefined): string =>
 
 /** Formats a number with its noun: `plural(2, "node")` is "2 nodes". */
 export const plural = (value: number | undefined, noun: string): string =>
-  `${count(value)} ${noun}${(value ?? 0) === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
+  `${count(value)} ${noun}${(value ?? 0) === 1 ? "" : /[sx]$/.test(noun) ? "es" : "s"}`;
 
 export function duration(seconds: number): string {
   const total = Math.max(0, Math.round(seconds));

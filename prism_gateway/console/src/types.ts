@@ -198,6 +198,8 @@ export interface ExecInfo {
   running?: boolean;
   exit?: { exitCode?: number; signal?: number; reason?: string };
   hasTerminal?: boolean;
+  /** Bytes of output so far. */
+  sequence?: number;
 }
 
 export interface Connection {

@@ -16,6 +16,7 @@ interface Token {
   createTime?: string;
   expireTime?: string;
   lastUseTime?: string;
+  suspended?: boolean;
 }
 
 interface Created {
@@ -77,7 +78,10 @@ export function TokensPage() {
           <tbody>
             {data.tokens.map((token) => (
               <tr key={token.id}>
-                <td>{token.name}</td>
+                <td>
+                  {token.name}
+                  {token.suspended && <span class="label warn" title="It is refused while its region is unreachable">suspended</span>}
+                </td>
                 <td>{enumLabel(token.role, "ROLE_")}</td>
                 <td class="wide">{token.role === "ROLE_OPERATOR" ? "all" : token.project || "default"}</td>
                 <td title={dateTime(token.lastUseTime)}>{token.lastUseTime ? ago(token.lastUseTime) : "–"}</td>

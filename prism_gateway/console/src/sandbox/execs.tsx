@@ -54,7 +54,8 @@ export function Execs({ sandbox }: { sandbox: Sandbox }) {
   const signal = (exec: ExecInfo, number: number) => () =>
     attempt(() => post(`${path}/${encodeSegment(exec.execId)}:kill`, { signal: number }));
   const attach = (exec: ExecInfo) => () => {
-    storeTerminal(sandbox.id, { execId: exec.execId, sequence: 0 });
+    // The output so far counts as a replay, so that the terminal does not answer old queries of programs.
+    storeTerminal(sandbox.id, { execId: exec.execId, sequence: exec.sequence ?? 0 });
     location.hash = link(`sandboxes/${sandbox.id}/terminal`);
   };
   return (

@@ -1,5 +1,5 @@
 // The files of a sandbox: browse, upload and download them, and edit small ones.
-import { useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { address, fullName, get, link, encodeSegment, post, remove } from "../api";
 import { ago, bytes, dateTime, escapeControls, quote } from "../format";
 import { attempt } from "../notices";
@@ -62,17 +62,27 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
   const [uploads, setUploads] = useState<Upload[]>([]);
   const { data, error, reload } = useData(
     async (signal) => {
-      const answer = await get<{ files?: FileInfo[] }>(`${base}:list`, { path: directory }, signal);
-      return (answer.files ?? []).sort((a, b) => Number(isDirectory(b)) - Number(isDirectory(a)));
+      const { files = [] } = await get<{ files?: FileInfo[] }>(`${base}:list`, { path: directory }, signal);
+      return files.sort((a, b) => Number(isDirectory(b)) - Number(isDirectory(a)));
     },
     directory,
   );
   useClock(5000);
+  const [isStale, setStale] = useState(false);
   useWatch<{ events?: object[] }>(directory, {
     path: `${base}:watch`,
     query: () => ({ path: directory }),
-    onMessages: (messages, isNew) => (isNew || messages.some((each) => each.events?.length)) && reload(),
+    onMessages: (messages, isNew) => (isNew || messages.some((each) => each.events?.length)) && setStale(true),
   });
+  // A reload cancels the request before it, so wait for its answer. Otherwise a busy directory would never be listed.
+  const answer = error ?? data;
+  const replaced = useRef<typeof answer>(undefined);
+  useEffect(() => {
+    if (!isStale || !answer || answer === replaced.current) return;
+    replaced.current = answer;
+    setStale(false);
+    reload();
+  }, [isStale, answer]);
   const upload = (files: Iterable<File>) =>
     uploadAll([...files], (file) => address(base, { path: join(directory, file.name) }), setUploads, reload);
   // The sandbox chooses the names of its directories, and the user runs the command on their own machine.

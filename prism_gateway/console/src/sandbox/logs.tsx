@@ -28,6 +28,8 @@ interface Output {
   data?: string;
 }
 
+const textOf = (line: Line): string => line.text.replace(CONTROLS, "");
+
 export const fromBase64 = (text: string): Uint8Array =>
   Uint8Array.from(atob(text), (each) => each.charCodeAt(0));
 
@@ -116,7 +118,7 @@ export function Logs({ sandbox }: { sandbox: Sandbox }) {
   useEffect(() => {
     if (isFollowing) element.current?.scrollTo(0, element.current.scrollHeight);
   });
-  const shown = filter ? lines.all.filter((line) => line.text.includes(filter)) : lines.all;
+  const shown = filter ? lines.all.filter((line) => textOf(line).includes(filter)) : lines.all;
   return (
     <section class="logs">
       <div class="filters">
@@ -131,12 +133,14 @@ export function Logs({ sandbox }: { sandbox: Sandbox }) {
       </div>
       {error !== undefined && <Problem error={error} />}
       {lines.all.length === 0 ? error === undefined && (
-        <Empty title="No program has written anything yet" line={`prismctl exec ${fullName(sandbox)} echo hello`} />
+        state === "DELETED"
+          ? <Empty title="The output was deleted with the sandbox" />
+          : <Empty title="No program has written anything yet" line={`prismctl exec ${fullName(sandbox)} echo hello`} />
       ) : (
         <pre ref={element} tabIndex={0} aria-label="Output">
           {shown.slice(-LINES_MAX).map((line) => (
             <span key={line.number} class={line.isError ? "stderr" : ""} title={new Date(line.time).toLocaleString()}>
-              {line.text.replace(CONTROLS, "")}{"\n"}
+              {textOf(line)}{"\n"}
             </span>
           ))}
         </pre>

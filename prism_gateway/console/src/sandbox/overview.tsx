@@ -43,12 +43,16 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
   const { spec = {} } = sandbox;
   const { allow = [], allowDns = [] } = spec.network ?? {};
   const targets = [...new Set([...allowDns, ...allow].map((each) => each.name || each.cidr))].join(", ");
+  const reaches = [
+    spec.network?.mode === "NETWORK_MODE_EGRESS" && (targets || "some addresses"),
+    spec.network?.private && "its private network",
+  ].filter(Boolean).join(" and ");
   const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
     ["Node", sandbox.nodeName],
     ["Created", ago(sandbox.createTime), dateTime(sandbox.createTime)],
     ["Will be deleted", sandbox.expireTime && until(sandbox.expireTime), dateTime(sandbox.expireTime)],
-    ["Network", spec.network?.mode === "NETWORK_MODE_EGRESS" ? `may connect to ${targets || "some addresses"}` : "none"],
+    ["Network", reaches ? `may connect to ${reaches}` : "none"],
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
     ["Priority", spec.priority ? priorityName(spec.priority) : ""],
@@ -68,7 +72,7 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
     ["Ready since", sandbox.readyTime && ago(sandbox.readyTime), dateTime(sandbox.readyTime)],
     ["Started", plural(sandbox.epoch, "time")],
     ["Why this node", sandbox.nodeName && sandbox.explanation?.join(" ")],
-    ["Killed for memory", sandbox.usage?.oomKills && `${count(sandbox.usage.oomKills)} processes`],
+    ["Killed for memory", sandbox.usage?.oomKills && plural(sandbox.usage.oomKills, "process")],
     ["Variables", Object.keys(spec.env ?? {}).join(", ")],
   ];
   return (

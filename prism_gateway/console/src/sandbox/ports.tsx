@@ -16,8 +16,9 @@ export function portAddress(sandbox: Sandbox, port: number, ticket: string): str
   const domain = document.querySelector<HTMLMetaElement>("meta[name=prism-domain]")?.content ?? "localhost";
   const name = sandbox.project ? `${sandbox.project}-${sandbox.id}` : sandbox.id;
   const label = `${port}-${name}`;
-  // Without a domain, the host names of ports exist only on the gateway's own machine.
-  const hasHosts = domain !== "localhost" || isLoopback(location.hostname);
+  // Without a domain, the host names of ports exist only on the gateway's own machine. With a domain, they lead to
+  // a proxy, whose scheme and port a page on that machine does not know.
+  const hasHosts = (domain === "localhost") === isLoopback(location.hostname);
   if (!hasHosts || label.length > LABEL_MAX) {
     return `${location.origin}/ports/${name}/${port}/${ticket && `~${ticket}/`}`;
   }

@@ -105,8 +105,10 @@ export class ShellConnection {
     const opened = socket(execId ? `${base}/${encodeSegment(execId)}:attach` : base);
     this.socket = opened;
     this.isStarted = false;
+    // Otherwise a terminal that reconnects would wake a sandbox that has just been paused to disk.
+    const isRepeated = this.earlierBytes !== undefined;
     const start = execId
-      ? { afterSequence: String(sequence) }
+      ? { afterSequence: String(sequence), isRepeated }
       : { requestId, argv: SHELL, stdin: true, terminal: this.events.size(), waitReady: true };
     opened.onopen = () => this.write({ start });
     opened.onmessage = (event) => this.read(JSON.parse(event.data));
