@@ -151,6 +151,11 @@ class Container:
         return self.status in ("running", "paused", "restarting")
 
     @property
+    def is_starting(self) -> bool:
+        """Whether the container waits for its sandbox, which takes long in a full cluster."""
+        return self._wait_timeout is not None
+
+    @property
     def start_error(self) -> str | None:
         """The error of the last start, or None if that start did not fail."""
         return self.error if self.exit_code == _EXIT_NOT_STARTED else None
@@ -188,7 +193,7 @@ class Container:
 
     def join(self, network: Network, aliases: list[str]) -> None:
         """Put the container on a network, before its sandbox exists."""
-        if self.box is not None:
+        if self.box is not None or self.is_starting:
             why = "a sandbox keeps the network that it had at its first start"
             raise refuse("connecting a container that has started", why)
         self._context.networks.combine([*self.networks, network])
@@ -247,7 +252,7 @@ class Container:
         with suppress(PrismError):  # the next attempt comes soon enough
             if self.box is not None:
                 await self.box.call("UpdateSandbox", request)
-            elif self._wait_timeout is not None:
+            elif self.is_starting:
                 await self._context.connection.call(lambda it: it.sandboxes.UpdateSandbox, request)
 
     def postpone(self, archive: IO[bytes], owner: str) -> bool:

@@ -24,7 +24,14 @@ from prism_cli.docker.health import Health
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.networks import Network
 from prism_cli.docker.output import STDOUT, Output
-from prism_cli.docker.routes import archives, builds, containers, images, streams  # noqa: F401
+from prism_cli.docker.routes import (  # noqa: F401
+    archives,
+    builds,
+    containers,
+    images,
+    networks,
+    streams,
+)
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import NotFoundError, PrismError
 
@@ -39,6 +46,8 @@ _IMAGES = [
 
 
 async def _answer(_method: Any, request: Any) -> Any:
+    if isinstance(request, image_pb2.DeleteImageRequest):
+        return image_pb2.DeleteImageResponse()
     for image in _IMAGES:
         if request.image in (image.digest, *image.references):
             return image
@@ -336,3 +345,57 @@ async def test_a_nested_mount_hides_no_other_file_whose_name_differs_in_case(
     with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)) as run_copy:
         await bind.push()
     assert run_copy.call_count == (1 if is_same_file else 2)  # the directory, and the file
+
+
+async def test_a_resize_without_a_terminal_does_not_end_the_command(engine: Engine) -> None:
+    container = await _create(engine, OpenStdin=True)
+    container.status = "running"
+    container.box = Mock()
+    container.stream = stream = AsyncMock()
+    created = await _ask(engine, f"POST /containers/{container.id}/exec", b'{"Cmd": ["cat"]}')
+    key = json.loads(created)["Id"]
+    engine.execs[key].stream = stream
+    for path in (f"containers/{container.id}", f"exec/{key}"):
+        await _ask(engine, f"POST /{path}/resize", h=1, w=1)
+    stream.resize.assert_not_called()  # the node would end the stream with an error
+
+
+async def test_top_has_one_row_for_each_process_or_fails(engine: Engine) -> None:
+    container = await _create(engine)
+    container.status = "running"
+    container.box = box = AsyncMock()
+    box.handle.exec.return_value = Mock(stdout="7 1 sh -c a\r b c d\n", exit_code=0)
+    listed = await _ask(engine, f"GET /containers/{container.id}/top")
+    assert [row[0] for row in listed["Processes"]] == ["7"]
+    box.handle.exec.return_value = Mock(stdout="", exit_code=127)
+    with pytest.raises(DockerError, match="cannot list"):
+        await _ask(engine, f"GET /containers/{container.id}/top")
+
+
+@pytest.fixture
+async def queued(engine: Engine) -> Container:
+    """A container on the network `net`, whose start waits for capacity."""
+    for name in ("net", "other"):
+        engine.networks.add(Network(name))
+    container = await _create(engine, HostConfig={"NetworkMode": "net"})
+    with patch.object(Box, "create", _hang):
+        engine.spawn(container.start())
+        await asyncio.sleep(0)
+    return container
+
+
+@pytest.mark.usefixtures("queued")
+async def test_a_prune_spares_a_container_that_waits_for_capacity(engine: Engine) -> None:
+    assert (await _ask(engine, "POST /networks/prune"))["NetworksDeleted"] == ["other"]
+    assert not (await _ask(engine, "POST /containers/prune"))["ContainersDeleted"]
+
+
+@pytest.mark.parametrize(
+    "path", ["networks/net/disconnect", "networks/other/connect", "containers/{}/update"]
+)
+async def test_a_change_that_a_queued_sandbox_would_miss_is_refused(
+    engine: Engine, queued: Container, path: str
+) -> None:
+    body = {"Memory": 1 << 30} if "update" in path else {"Container": queued.id}
+    with pytest.raises(DockerError, match="start"):
+        await _ask(engine, f"POST /{path.format(queued.id)}", json.dumps(body).encode())

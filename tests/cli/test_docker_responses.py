@@ -7,11 +7,14 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.image.v1 import image_pb2 as pb
+from prism.volume.v1.volume_pb2 import Volume
 
 from prism_cli.docker.events import Events
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.output import STDOUT, Output
-from prism_cli.docker.routes import images, networks, streams, system
+from prism_cli.docker.routes import images, networks, streams, system, volumes
+from prism_cli.docker.settings import volume_name
+from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.image_names import parse_image
 
 TAGS = [str(parse_image(it)) for it in ("app:1", "app:2", "apps/db:1")]
@@ -106,3 +109,50 @@ async def test_ended_execs_are_forgotten_before_running_ones() -> None:
 async def test_a_network_cannot_have_the_name_of_a_network_mode(name: str) -> None:
     with pytest.raises(DockerError, match="pre-defined"):
         await networks.create(Mock(), request({"Name": name}))
+
+
+async def test_an_image_that_is_removed_meanwhile_fails_no_list_or_prune(engine: Mock) -> None:
+    engine.containers = {}
+    engine.images.get.side_effect = NotFoundError("removed")
+    assert not await images.list_all(engine, request(filters={"reference": ["app"]}))
+    assert not (await images.prune(engine, request()))["ImagesDeleted"]
+
+
+@pytest.mark.parametrize("pattern", ["app", f"app@sha256:{'1' * 64}"])
+async def test_an_image_that_was_pulled_by_digest_is_found(engine: Mock, pattern: str) -> None:
+    reference = str(parse_image(f"app@sha256:{'1' * 64}"))
+    engine.images.all.return_value = [pb.Image(references=[reference])]
+    assert await images.list_all(engine, request(filters={"reference": [pattern]}))
+
+
+async def test_a_node_that_keeps_an_image_is_reported(engine: Mock) -> None:
+    engine.containers = {}
+    failure = pb.NodeFailure(node_name="a", code=14, message="no answer")
+    response = pb.DeleteImageResponse(failures=[failure])
+    engine.connection.call = AsyncMock(return_value=response)
+    with pytest.raises(PrismError, match="no answer"):
+        await images.remove(engine, request(), "app:1")
+    response.node_names.append("b")
+    await images.remove(engine, request(), "app:1")
+    assert "no answer" in engine.warn.call_args.args[0]
+
+
+async def test_an_invalid_request_creates_no_network(engine: Mock) -> None:
+    with pytest.raises(DockerError, match="invalid JSON"):
+        await networks.create(engine, request({"Name": "net", "IPAM": {"Config": {}}}))
+    engine.networks.add.assert_not_called()
+
+
+async def test_a_volume_has_its_own_name_after_a_lookup_by_the_other_name(engine: Mock) -> None:
+    engine.anonymous = {}
+    engine.volumes = {}
+    engine.connection.call = AsyncMock(return_value=Volume(name=volume_name("my_data")))
+    await volumes.inspect(engine, request(), volume_name("my_data"))
+    assert (await volumes.inspect(engine, request(), "my_data"))["Name"] == "my_data"
+
+
+async def test_info_counts_a_restarting_container(engine: Mock) -> None:
+    engine.nodes = AsyncMock(return_value=[])
+    engine.architecture = AsyncMock(return_value="amd64")
+    engine.containers = {"a": Mock(status="restarting")}
+    assert (await system.info(engine, request()))["ContainersStopped"] == 1

@@ -34,7 +34,7 @@ _STATES: Final = ("created", "dead", "exited", "paused", "removing", "restarting
 _STATS_INTERVAL_S: Final = 1.0
 #: Time limit of the command that lists the processes for `docker top`.
 _TOP_TIMEOUT_S: Final = 30.0
-#: Lists the processes with the shell alone, since many images have no `ps`.
+#: Lists the processes with the shell and `tr`, since many images have no `ps`.
 _TOP: Final = r"""for p in /proc/[0-9]*; do
   [ "${p#/proc/}" != $$ ] && [ "$p" != /proc/1 ] && read -r s <"$p/stat" || continue
   set -- ${s##*) }; echo "${p#/proc/} $2 $(tr '\0\n' '  ' <"$p/cmdline")"
@@ -176,7 +176,8 @@ async def prune(engine: Engine, call: Call) -> Any:
     size_bytes = 0
     for each in list(engine.containers.values()):
         has_labels = filters.allow_labels(each.settings.config["Labels"])
-        if not each.is_running and has_labels and filters.allow_until(each.create_ns):
+        is_stopped = not each.is_running and not each.is_starting
+        if is_stopped and has_labels and filters.allow_until(each.create_ns):
             try:
                 await each.remove(force=False)
             except PrismError as error:
@@ -260,6 +261,8 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     warnings = check_unread(body)
     if settings.is_auto_removed and policy[0] != "no":
         raise DockerError(409, "Restart policy cannot be updated because AutoRemove is enabled")
+    if container.box is None and container.is_starting and limits.ByteSize():
+        raise DockerError(409, f"container {container.id} is starting: update it afterwards")
     if container.box is not None and limits.ByteSize():
         request = pb.UpdateSandboxRequest(request_id=new_request_id(), limits=limits)
         await container.box.call("UpdateSandbox", request)
@@ -307,7 +310,9 @@ async def top(engine: Engine, call: Call, name: str) -> Any:
         .running_box()
         .handle.exec(_TOP, user="0", timeout=_TOP_TIMEOUT_S, output_limit=MIB, helper=True)
     )
-    rows = [line.strip().split(" ", 2) for line in result.stdout.splitlines()]
+    if result.exit_code and not result.stdout:
+        raise DockerError(500, f"cannot list the processes with the image's shell: {result.stderr}")
+    rows = [line.strip().split(" ", 2) for line in result.stdout.split("\n")]
     return {"Titles": ["PID", "PPID", "CMD"], "Processes": [it for it in rows if len(it) > 2]}
 
 

@@ -27,8 +27,8 @@ from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import new_request_id
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
-from prism_contract.errors import InvalidArgumentError, PrismError
-from prism_contract.image_names import parse_image, short_name
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.image_names import parse_image, short_name, without_tag
 
 #: Limit for a commit, which reads the whole disk.
 _COMMIT_TIMEOUT_S: Final = 6 * 3600.0
@@ -91,7 +91,12 @@ async def _find_on_all_nodes(engine: Engine, name: str) -> tuple[str, pb.Image]:
     return reference, await engine.images.get(image.digest)
 
 
-def _labels(image: pb.Image) -> dict[str, str]:
+async def _read_labels(engine: Engine, listed: pb.Image) -> dict[str, str] | None:
+    """Return the labels of a listed image, or None if it has been removed meanwhile."""
+    try:
+        image = await engine.images.get(listed.references[0])
+    except NotFoundError:
+        return None
     return Fields(configuration_of(image).get("config") or {}).labels()
 
 
@@ -102,6 +107,16 @@ def _create_ns(image: pb.Image) -> int:
 
 def _digests(image: pb.Image) -> list[str]:
     return [short_name(each) for each in image.references if "@" in each]
+
+
+def _matches(name: str, patterns: list[str]) -> bool:
+    """Return whether a name or its repository matches. As in Docker, `*` matches no slash."""
+    repository = without_tag(name.partition("@")[0])
+    return any(
+        fnmatch.fnmatch(it, each) and it.count("/") == each.count("/")
+        for each in patterns
+        for it in (name, repository)
+    )
 
 
 @route("GET", "/images/json")
@@ -115,38 +130,24 @@ async def list_all(engine: Engine, call: Call) -> Any:
     ]
     patterns = filters.values("reference") or call.texts("filter")
     for image in await engine.images.all():
-        tags = [
-            tag
-            for tag in tags_of(image)
-            if not patterns
-            or any(
-                # As in Docker, a wildcard matches no slash.
-                fnmatch.fnmatch(it, each) and it.count("/") == each.count("/")
-                for each in patterns
-                for it in (tag, tag.rpartition(":")[0])
-            )
-        ]
-        if (patterns and not tags) or not filters.allow_truth(
-            "dangling", not tags + _digests(image)
-        ):
+        tags = [it for it in tags_of(image) if not patterns or _matches(it, patterns)]
+        digests = [it for it in _digests(image) if not patterns or _matches(it, patterns)]
+        is_dangling = not tags + digests
+        if (patterns and is_dangling) or not filters.allow_truth("dangling", is_dangling):
             continue
         create_ns = _create_ns(image)
         is_between = max(since_ns, default=-1) < create_ns < min(before_ns, default=create_ns + 1)
         if not is_between or not filters.allow_until(create_ns):
             continue
         # The cluster's list has no labels. A call per image is slow, so do it only for filters.
-        labels = (
-            _labels(await engine.images.get(image.references[0]))
-            if patterns or filters.values("label")
-            else {}
-        )
-        if filters.allow_labels(labels):
+        labels = await _read_labels(engine, image) if patterns or filters.values("label") else {}
+        if labels is not None and filters.allow_labels(labels):
             summaries.append(
                 {
                     "Id": image.digest,
                     "ParentId": "",
                     "RepoTags": tags,
-                    "RepoDigests": _digests(image),
+                    "RepoDigests": digests,
                     "Created": create_ns // 10**9,
                     "Size": image.size_bytes,
                     "SharedSize": -1,
@@ -329,9 +330,8 @@ async def prune(engine: Engine, call: Call) -> Any:
     for image in await engine.images.all():
         is_unused = engine.created.issuperset(image.references) and image.digest not in used
         is_unused = is_unused and filters.allow_until(_create_ns(image))
-        if is_unused and filters.allow_labels(
-            _labels(await engine.images.get(image.references[0]))
-        ):
+        labels = await _read_labels(engine, image) if is_unused else None
+        if labels is not None and filters.allow_labels(labels):
             removed += await _delete(engine, image, list(image.references))
             size_bytes += image.size_bytes
     return {"ImagesDeleted": removed or None, "SpaceReclaimed": size_bytes}
@@ -362,7 +362,11 @@ async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> lis
     done = []
     for reference in references:
         request = pb.DeleteImageRequest(image=reference)
-        await engine.connection.call(lambda stubs: stubs.images.DeleteImage, request)
+        response = await engine.connection.call(lambda stubs: stubs.images.DeleteImage, request)
+        for failure in response.failures:
+            if not response.node_names:
+                raise error_of(failure)
+            engine.warn(f"node {failure.node_name} may still have {reference}: {failure.message}")
         emit_image_event(engine, "untag", image.digest, reference)
         if short_name(reference) in tags_of(image):
             done.append({"Untagged": short_name(reference)})

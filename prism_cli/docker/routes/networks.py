@@ -11,12 +11,12 @@ from prism_cli.docker.values import Fields, Filters, format_time
 
 
 def _members(engine: Engine, network: Network) -> dict[str, Any]:
-    """Return the containers that run on a network."""
+    """Return the containers that run or start on a network."""
     addresses = dict.fromkeys(("EndpointID", "MacAddress", "IPv4Address", "IPv6Address"), "")
     return {
         each.id: {"Name": each.name, **addresses}
         for each in engine.containers.values()
-        if network in each.networks and each.is_running
+        if network in each.networks and (each.is_running or each.is_starting)
     }
 
 
@@ -65,10 +65,10 @@ async def create(engine: Engine, call: Call) -> None:
     for field in body.unread():
         if field.lower() in ("configfrom", "configonly", "ingress"):
             raise refuse(f"{field} of a network", "all networks are like bridge")
+    has_addresses = body.get("EnableIPv6", False) or body.part("IPAM").parts("Config")
     engine.networks.add(network)
     warning = ""
-    has_ipv6 = body.get("EnableIPv6", False)
-    if has_ipv6 or body.part("IPAM").parts("Config") or network.options:
+    if has_addresses or network.options:
         warning = f"Prism ignores the addresses and options of the network {network.name}"
         engine.warn(warning)
     _emit_event(engine, network, "create")
@@ -152,7 +152,7 @@ async def disconnect(engine: Engine, call: Call, name: str) -> None:
     container = engine.container(body.get("Container", ""))
     if network not in container.networks:
         raise DockerError(403, f"container {container.id} is not connected to network {name}")
-    if container.box is not None:
+    if container.box is not None or container.is_starting:
         why = "a sandbox keeps the network that it had at its first start"
         raise refuse("disconnecting a container that has started", why)
     del container.networks[network]

@@ -166,14 +166,16 @@ async def _pass_input(call: Call, container: Container, reader: Reader, keys: by
 async def resize(engine: Engine, call: Call, name: str) -> None:
     """Change the size of the terminal of a container."""
     container = engine.container(name)
-    await _resize(call, container.stream, f"container {container.id} is not running")
+    has_terminal = container.settings.config["Tty"]
+    await _resize(call, container.stream, f"container {container.id}", has_terminal=has_terminal)
 
 
-async def _resize(call: Call, stream: ExecStream | None, problem: str) -> None:
+async def _resize(call: Call, stream: ExecStream | None, what: str, *, has_terminal: bool) -> None:
     if stream is None:
-        raise DockerError(409, problem)
+        raise DockerError(409, f"{what} is not running")
     size = window([call.number("h", 0), call.number("w", 0)])
-    await stream.resize(size.rows, size.columns)
+    if has_terminal:  # otherwise the node would end the stream with an error
+        await stream.resize(size.rows, size.columns)
     call.respond(200)
 
 
@@ -337,7 +339,9 @@ def _end(execution: Exec, exit_code: int) -> None:
 @route("POST", "/exec/{}/resize")
 async def resize_exec(engine: Engine, call: Call, key: str) -> None:
     """Change the size of the terminal of an exec."""
-    await _resize(call, _find(engine, key).stream, f"exec {key} is not running")
+    execution = _find(engine, key)
+    has_terminal = execution.start.HasField("terminal")
+    await _resize(call, execution.stream, f"exec {key}", has_terminal=has_terminal)
 
 
 @route("GET", "/exec/{}/json")

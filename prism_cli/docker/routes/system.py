@@ -61,7 +61,7 @@ async def info(engine: Engine, _: Call) -> Any:
         "Containers": len(engine.containers),
         "ContainersRunning": counts["running"],
         "ContainersPaused": counts["paused"],
-        "ContainersStopped": counts["created"] + counts["exited"],
+        "ContainersStopped": counts["created"] + counts["exited"] + counts["restarting"],
         "Images": len(await engine.images.all()),
         "NCPU": sum(each.capacity.cpu_millicores for each in nodes) // 1000,
         "MemTotal": sum(each.capacity.memory_bytes for each in nodes),

@@ -2,7 +2,7 @@
 
 import re
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from prism.volume.v1 import volume_pb2 as pb
 
@@ -15,7 +15,7 @@ from prism_contract.errors import NotFoundError, WrongStateError
 from prism_contract.image_names import is_cache_volume
 
 #: Docker gives this label to volumes that were created without a name.
-_ANONYMOUS = "com.docker.volume.anonymous"
+_ANONYMOUS: Final = "com.docker.volume.anonymous"
 
 
 def _anonymous(engine: Engine, name: str) -> pb.Volume:
@@ -36,7 +36,8 @@ async def _get(engine: Engine, name: str) -> pb.Volume:
         )
     except NotFoundError:
         raise DockerError(404, f"get {name}: no such volume") from None
-    engine.volumes.setdefault(volume.name, (name, {}))
+    if name != volume.name:
+        engine.volumes.setdefault(volume.name, (name, {}))
     return volume
 
 
