@@ -49,12 +49,13 @@ class Sessions:
             UnauthenticatedError: The token to sign in with is not valid.
         """
         check_method(scope, "GET", "POST", "DELETE")
-        await self._cluster.update_policy()
+        method = scope["method"]
+        if method != "DELETE":  # a browser can sign out while the cluster is down
+            await self._cluster.update_policy()
         headers = Headers(scope["headers"])
         self._access.check_page(headers)
         # The gateway itself has no TLS. A browser says which scheme its page has.
         is_secure = headers.get("origin").startswith("https:")
-        method = scope["method"]
         if method == "GET":
             await _answer(send, await self._describe(scope))
         elif method == "POST":

@@ -79,7 +79,8 @@ def _can_parse(value: Any, field: Any) -> bool:
     values = {field.name: [value] if field.is_repeated else value}
     try:
         json_format.ParseDict(values, GetMessageClass(field.containing_type)())
-    except (json_format.ParseError, TypeError, ValueError, OverflowError):
+    # Protobuf raises SystemError for the name of an enum value with an unpaired surrogate.
+    except (json_format.ParseError, TypeError, ValueError, OverflowError, SystemError):
         return False
     return True
 

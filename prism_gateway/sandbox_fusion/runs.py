@@ -212,7 +212,9 @@ class Run:
         """Check the tools before the program can remove them, and write the files."""
         language = self._language
         request = self._request
-        tools = (it for it in (*language.compile[:1], language.run[0]) if not it.startswith("./"))
+        commands = (*language.compile[:1], language.run[0])
+        # A relative path names a file of the request or of the compiler, which does not exist yet.
+        tools = (it for it in commands if it.startswith("/") or "/" not in it)
         script = _PREPARE + language.setup
         result = await sandbox.exec(["sh", "-c", script, "sh", *tools], helper=True)
         if result.signal:

@@ -75,3 +75,16 @@ async def test_a_file_that_is_requested_twice_is_fetched_once() -> None:
     ):
         await runs.Run(Mock(), Language("main", ("./main",)), request).judge(SharedSlots(2))
     assert sandbox.files.read_bytes.await_count == 1
+
+
+async def test_a_program_that_the_compiler_makes_need_not_be_installed() -> None:
+    sandbox = AsyncMock()
+    sandbox.exec.return_value = Result(0)
+    language = Language("main.rs", ("target/main",), ("/bin/rustc",))
+    with (
+        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock())),
+        patch.object(runs, "AsyncSandbox", return_value=sandbox),
+        patch.object(runs, "delete_quietly"),
+    ):
+        await runs.Run(Mock(), language, runs.Request("", "any")).judge(SharedSlots(2))
+    assert sandbox.exec.call_args_list[0].args[0][4:] == ["/bin/rustc"]

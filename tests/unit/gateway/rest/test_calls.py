@@ -108,3 +108,11 @@ async def test_a_command_waits_for_its_sandbox_as_long_as_other_calls(
     )
     responses = run_command(Mock(timeout_s=0, sandbox_timeout_s=60), [pb.ExecRequest()])
     assert [it async for it in responses][-1].HasField("exit")
+
+
+async def test_a_browser_can_sign_out_although_the_cluster_has_never_answered() -> None:
+    cluster = MagicMock(update_policy=AsyncMock(side_effect=PrismError("no answer")))
+    cluster.connect().call = cluster.update_policy
+    scope = {"type": "http", "method": "DELETE", "path": "/session", "headers": []}
+    await RestApi(cluster, "localhost")(scope, AsyncMock(), send := AsyncMock())
+    assert b"Max-Age=0" in dict(send.call_args_list[0].args[0]["headers"])[b"set-cookie"]
