@@ -145,7 +145,7 @@ class Templates:
         token = self._settings.access.token(f"{found[0].id}/{files_hash}", key, "upload")
         host = request.headers.get("host", self._settings.domain)
         scheme = request.headers.get("x-forwarded-proto", request.url.scheme)
-        prefix = "" if host.startswith("api.") else "/e2b"
+        prefix = "/e2b" if request.scope["raw_path"].startswith(b"/e2b/") else ""
         url = f"{scheme}://{host}{prefix}/template-files/{public_id(found[0])}/{files_hash}.{token}"
         return JSONResponse({"present": False, "url": url}, 201)
 

@@ -243,6 +243,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
+        # Otherwise an unread body would be the next request, whose token no gateway has checked.
+        self.send_header("Connection", "close")
         self.end_headers()
         self.wfile.write(body)
 
@@ -256,9 +258,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if size > BODY_BYTES_MAX:
             self.answer(413, {"message": "the request is too large"})
             return
-        body = json.loads(self.rfile.read(size) or b"{}")
         parts = self.path.partition("?")[0].strip("/").split("/")
+        needs_body = self.command == "POST" and parts in (["execute"], ["contexts"])
+        if needs_body and "Transfer-Encoding" in self.headers:
+            self.answer(411, {"message": "the request needs the header Content-Length"})
+            return
         try:
+            body = json.loads(self.rfile.read(size) or b"{}")
+            if not isinstance(body, dict):
+                raise ValueError("the body is not a JSON object")
             if self.command == "POST" and parts == ["execute"]:
                 self.execute(body)
             elif self.command == "POST" and parts == ["contexts"]:
@@ -310,24 +318,22 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.send_header("Connection", "close")
         self.end_headers()
         self.close_connection = True
+        is_open = True
         try:
             context = context or CONTEXTS.find(None, language)
-        except (OSError, ValueError) as error:
+            for event in context.run(body["code"], environment, self.is_connected):
+                if is_open:
+                    try:
+                        self.send_chunk(json.dumps(event).encode() + b"\n")
+                    except OSError:
+                        is_open = False
+                        # With a keepalive, the code that runs may belong to another client.
+                        if event["type"] != "keepalive":
+                            context.interrupt()
+        except (OSError, ValueError) as error:  # the context does not start
             event = {"type": "error", "name": "ContextError", "value": str(error), "traceback": ""}
             with contextlib.suppress(OSError):
                 self.send_chunk(json.dumps(event).encode() + b"\n")
-                self.send_chunk(b"")
-            return
-        is_open = True
-        for event in context.run(body["code"], environment, self.is_connected):
-            if is_open:
-                try:
-                    self.send_chunk(json.dumps(event).encode() + b"\n")
-                except OSError:
-                    is_open = False
-                    # With a keepalive, the code that runs may belong to another client.
-                    if event["type"] != "keepalive":
-                        context.interrupt()
         if is_open:
             with contextlib.suppress(OSError):
                 self.send_chunk(b"")

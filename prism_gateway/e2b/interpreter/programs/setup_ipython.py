@@ -5,13 +5,29 @@ when code shows or saves them.
 """
 
 import contextlib
+import datetime
 import json
+import math
 import sys
 
 from IPython import get_ipython
 from IPython.core.formatters import BaseFormatter, JSONFormatter
 from IPython.display import display
 from traitlets import ObjectName, Unicode
+
+
+def to_json(value):
+    """Return a value with only the types of JSON. Jupyter fails the cell for any other type."""
+    if hasattr(value, "tolist"):  # from NumPy
+        value = value.tolist()
+    if isinstance(value, dict):
+        return {str(key): to_json(each) for key, each in value.items()}
+    if isinstance(value, (list, tuple, set)):
+        return [to_json(each) for each in value]
+    if isinstance(value, datetime.date):
+        return value.isoformat()
+    is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    return value if is_number or value is None else str(value)
 
 
 class DataFormatter(BaseFormatter):
@@ -26,13 +42,7 @@ class DataFormatter(BaseFormatter):
         pandas = sys.modules.get("pandas")
         if pandas is None or not isinstance(value, pandas.DataFrame):
             return super().__call__(value)
-        columns = value.to_dict(orient="list")
-        return {
-            name: [
-                each.isoformat() if isinstance(each, pandas.Timestamp) else each for each in rows
-            ]
-            for name, rows in columns.items()
-        }
+        return to_json(value.to_dict(orient="list"))
 
 
 class ChartFormatter(BaseFormatter):
@@ -61,7 +71,7 @@ class DictionaryFormatter(JSONFormatter):
         """Return the data of a value, or None."""
         if isinstance(value, (dict, list)):
             with contextlib.suppress(TypeError, ValueError):
-                return json.loads(json.dumps(value))
+                return to_json(json.loads(json.dumps(value)))
         return super().__call__(value)
 
 

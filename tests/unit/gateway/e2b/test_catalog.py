@@ -7,7 +7,7 @@ import pytest
 from prism.image.v1 import image_pb2
 
 from prism_contract.errors import InvalidArgumentError
-from prism_gateway.e2b.templates import catalog, service
+from prism_gateway.e2b.templates import catalog, records, service
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.responses import RefusedError
 
@@ -42,3 +42,20 @@ async def test_an_empty_tag_is_not_the_default_tag(monkeypatch: pytest.MonkeyPat
     routes: Any = service.Templates(lambda _: AsyncMock(), Mock(), Mock(), Mock()).routes()
     with pytest.raises(InvalidArgumentError, match="empty"):
         await dict(routes)["DELETE /templates/tags"](Mock())
+
+
+@pytest.mark.parametrize("prefix", ["", "/e2b"])
+async def test_the_url_of_an_upload_has_the_prefix_of_its_request(
+    prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "route", lambda *pair: pair)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(records, "find_records", AsyncMock(return_value=[Mock()]))
+    routes: Any = service.Templates(Mock(), Mock(), Mock(keys=AsyncMock()), Mock()).routes()
+    request = Mock(
+        path_params={"name": "a", "hash": "ab" * 32},
+        headers={"host": "api.example.org"},
+        scope={"raw_path": f"{prefix}/templates/a/files/".encode()},
+    )
+    answer = await dict(routes)["GET /templates/{name:path}/files/{hash}"](request)
+    assert f"://api.example.org{prefix}/template-files/".encode() in answer.body

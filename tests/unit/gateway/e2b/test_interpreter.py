@@ -1,12 +1,15 @@
 """The programs of the code interpreter, without a sandbox around them."""
 
 import ast
+import datetime
 import http.client
 import http.server
 import importlib
 import io
 import json
 import queue
+import runpy
+import socket
 import sys
 import threading
 from collections.abc import Iterator
@@ -221,3 +224,54 @@ def test_a_kernel_for_python_needs_no_command_with_the_name_python(
     with pytest.raises(SystemExit) as started:
         kernel.KernelRunner("python", print)
     assert started.value.code == sys.executable
+
+
+def serve(request: bytes) -> bytes:
+    """Return all that the server sends on a connection."""
+    client, connection = socket.socketpair()
+    with client:
+        client.sendall(request)
+        client.shutdown(socket.SHUT_WR)
+        with connection:
+            server.Handler(connection, ("", 0), MagicMock())
+        with client.makefile("rb") as answers:
+            return answers.read()
+
+
+@pytest.mark.parametrize(
+    ("header", "status"),
+    [(b"Content-Length: 99999999", b"413"), (b"Transfer-Encoding: chunked", b"411")],
+)
+def test_an_unread_body_does_not_become_a_request_that_the_gateway_has_not_checked(
+    header: bytes, status: bytes
+) -> None:
+    answers = serve(b"POST /contexts HTTP/1.1\r\n%b\r\n\r\nGET /health HTTP/1.1\r\n\r\n" % header)
+    assert answers.count(b"HTTP/1.1 ") == 1
+    assert answers.split()[1] == status
+
+
+@pytest.mark.parametrize("body", [b"{", b"1"])
+def test_a_body_that_is_no_json_object_gets_an_answer(body: bytes) -> None:
+    assert serve(b"POST /execute HTTP/1.1\r\nContent-Length: 1\r\n\r\n" + body).split()[1] == b"400"
+
+
+def test_a_context_that_cannot_start_again_ends_its_answer_with_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    context = MagicMock()
+    context.run.side_effect = FileNotFoundError("its directory is gone")
+    monkeypatch.setattr(server.CONTEXTS, "find", lambda *_: context)
+    answer = serve(b'POST /execute HTTP/1.1\r\nContent-Length: 12\r\n\r\n{"code": ""}')
+    assert b"ContextError" in answer
+    assert answer.endswith(b"\r\n0\r\n\r\n")
+
+
+def test_any_value_in_a_table_can_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("IPython", "IPython.core.formatters", "IPython.display", "traitlets", "PIL"):
+        monkeypatch.setitem(sys.modules, name, MagicMock(BaseFormatter=dict, JSONFormatter=dict))
+    monkeypatch.setattr(sys.modules["traitlets"], "Unicode", str)
+    json_formatter = type("Formatter", (dict,), {"format_type": "json"})
+    monkeypatch.setattr(sys.modules["IPython.core.formatters"], "JSONFormatter", json_formatter)
+    setup = runpy.run_path(str(Path(server.__file__).with_name("setup_ipython.py")))
+    columns = {(1, 2): [1.5, float("nan"), datetime.timedelta(1), datetime.date(2000, 1, 2)]}
+    assert setup["to_json"](columns) == {"(1, 2)": [1.5, "nan", "1 day, 0:00:00", "2000-01-02"]}
