@@ -37,16 +37,19 @@ class Windows:
         self, work: Coroutine[Any, Any, None], window_s: float, show: Callable[[str], None]
     ) -> None:
         """Run `work`, and call `show` with the text of each window, also of an interrupted one."""
-        async with asyncio.TaskGroup() as group:
-            task = group.create_task(work)
-            is_last = False
-            while not is_last:
-                try:
-                    await asyncio.wait([task], timeout=window_s)
-                finally:
-                    usage = await run_in_thread(self._meter.take_usage)
-                    is_last = task.done()
-                    await run_in_thread(show, self._end_window(usage))
+        try:
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(work)
+                is_last = False
+                while not is_last:
+                    try:
+                        await asyncio.wait([task], timeout=window_s)
+                    finally:
+                        usage = await run_in_thread(self._meter.take_usage)
+                        is_last = task.done()
+                        await run_in_thread(show, self._end_window(usage))
+        except ExceptionGroup as errors:  # for a group, prismctl would print a traceback
+            raise errors.exceptions[0] from None
 
     def _end_window(self, usage: Mapping[str, Usage]) -> str:
         tally = self._episodes.take_tally()

@@ -70,6 +70,11 @@ class Bind:
         self._local_state: Tree = {}
         self._remote_state: Tree = {}
 
+    async def resolve_target(self, resolve: Callable[[str], Awaitable[str]]) -> None:
+        """If the image has a symbolic link at the target of a directory, use where it leads."""
+        if self._kind == DIRECTORY:
+            self._target = await resolve(self._target)
+
     def forget(self) -> None:
         """Reset the sync state for a new disk, whose missing files must not count as deleted."""
         self._local_state = {}
@@ -254,11 +259,18 @@ class Bind:
         """Remove files that have no local changes, and directories that are then empty."""
 
         def remove() -> None:
-            for path in sorted(paths, reverse=True):
+            # Compare first: removing a hard link changes the ctime of the file's other names.
+            unchanged: Tree = {}
+            for path in paths:
                 self._remote_state.pop(path, None)
                 known = self._local_state.pop(path, None)
                 with suppress(OSError):
                     if known is not None and known == self._local.find(path):
+                        unchanged[path] = known
+            for path in sorted(unchanged, reverse=True):
+                with suppress(OSError):
+                    now = self._local.find(path)  # the user may have written to it meanwhile
+                    if now and now.modify_ns == unchanged[path].modify_ns:
                         self._local.remove(path)
 
         await run_in_thread(remove)

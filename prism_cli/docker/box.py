@@ -95,17 +95,27 @@ class Box:
         if settings.hosts:
             existing_hosts = await files.read_bytes("/etc/hosts", limit=MIB)
             await files.write("/etc/hosts", existing_hosts + settings.hosts.encode())
+        for _, bind in self._binds:
+            await bind.resolve_target(self._resolve)
         for problem in await self.push():
             raise ClientError(problem)
         if settings.makes_directory and not await files.exists(settings.config["WorkingDir"]):
             await files.make_directory(settings.config["WorkingDir"])
         for mount in settings.mounts:
             if mount.kind == "tmpfs":
-                await put_directory(self.connection, self.sandbox.id, mount.target, 0o1777)
+                path = await self._resolve(mount.target)
+                await put_directory(self.connection, self.sandbox.id, path, 0o1777)
         if any(each.seal for each in settings.spec.mounts):
             self._binds = [each for each in self._binds if not each[0].is_read_only]
             # Sealed mounts become read-only at the second start.
             await self.handle.restart()
+
+    async def _resolve(self, target: str) -> str:
+        """Return where a directory is mounted. Its target can be a link, such as /var/run."""
+        try:
+            return (await self.follow(target)).path
+        except NotFoundError:
+            return target
 
     async def call(self, method: str, request: Any) -> Any:
         """Call a method of the sandbox service for this sandbox."""

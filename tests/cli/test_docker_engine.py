@@ -399,3 +399,40 @@ async def test_a_change_that_a_queued_sandbox_would_miss_is_refused(
     body = {"Memory": 1 << 30} if "update" in path else {"Container": queued.id}
     with pytest.raises(DockerError, match="start"):
         await _ask(engine, f"POST /{path.format(queued.id)}", json.dumps(body).encode())
+
+
+async def test_all_names_of_a_file_that_a_container_has_removed_are_removed(tmp_path: Path) -> None:
+    (tmp_path / "a").touch()
+    (tmp_path / "b").hardlink_to(tmp_path / "a")
+    root = pb.FileInfo(type=pb.FILE_TYPE_DIRECTORY, mode=0o755)
+    files = [pb.FileInfo(path=f"/app/{name}", type=pb.FILE_TYPE_REGULAR) for name in "ab"]
+    answers = [None, root, Mock(files=files), root, Mock(files=[])]
+    bind = Bind(Mock(call=AsyncMock(side_effect=answers)), pb.Sandbox(), str(tmp_path), "/app", [])
+    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)):
+        await bind.push()
+    await bind.pull(AsyncMock())
+    assert not (tmp_path / "a").exists()
+    assert not (tmp_path / "b").exists()
+
+
+async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
+    engine: Engine, tmp_path: Path
+) -> None:
+    mounts = {"Binds": [f"{tmp_path}:/var/run"], "Tmpfs": {"/var/lock": ""}}
+    settings = (await _create(engine, HostConfig=mounts)).settings
+
+    async def answer(_method: Any, request: Any) -> pb.FileInfo:
+        if request.path.startswith("/var/"):
+            target = request.path.replace("/var", "/real")
+            return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_SYMLINK, link_target=target)
+        return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_REGULAR)
+
+    connection = Mock(to=lambda _: Mock(call=answer))
+    copier = Mock(**{"upload_parts.return_value.failed": 0})
+    with (
+        patch("prism_cli.docker.box.start_sandbox", return_value=(connection, pb.Sandbox())),
+        patch("prism_cli.docker.box.AsyncSandbox"),
+        patch("prism_cli.docker.binds.run_copy", side_effect=lambda _, copy, **__: copy(copier)),
+    ):
+        await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
+    assert [it.args[2] for it in copier.upload_parts.call_args_list] == ["/real", "/real"]
