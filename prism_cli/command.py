@@ -159,7 +159,7 @@ def enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
         match = pattern.fullmatch(text)
         if match is None:
             return text
-        regions.add(match[1])
+        regions.add(match[1] or settings.region)
         return match[2]
 
     for key, pattern in _REFERENCES.items():

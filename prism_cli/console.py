@@ -78,13 +78,13 @@ def check_gateway(gateway: str) -> None:
     is_local = urlsplit(page).hostname in ("localhost", "127.0.0.1", "::1")
     proxies = urllib.request.ProxyHandler({} if is_local else None)
     try:
-        opened = urllib.request.build_opener(proxies).open(f"{page}session", timeout=_TIMEOUT_S)
+        try:
+            opened = urllib.request.build_opener(proxies).open(f"{page}session", timeout=_TIMEOUT_S)
+        except urllib.error.HTTPError as refusal:
+            # The gateway explains what is wrong, such as a cluster without a leader.
+            opened = refusal
         with opened as answer:
             body = answer.read(_ANSWER_BYTES_MAX)
-    except urllib.error.HTTPError as error:
-        # The gateway explains what is wrong, such as a cluster without a leader.
-        with error:
-            body = error.read(_ANSWER_BYTES_MAX)
     except (OSError, HTTPException, ValueError) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):

@@ -7,6 +7,8 @@ from typing import Any, Final
 
 import click
 
+from prism_cli.global_options import GLOBAL_OPTIONS
+
 #: Command names of other tools, with the matching Prism command.
 _SYNONYMS: Final = {
     "compose": "create --compose FILE",
@@ -97,7 +99,7 @@ class CommandGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. If they do not begin with a command, insert the default command."""
         if self.default and args and args[0] not in (*self._entries, *ctx.help_option_names):
-            args = [self.default, *args]
+            args = self._with_command_first(args)
         elif not args and not self.no_args_is_help and not ctx.resilient_parsing:
             args = [self.default]
         try:
@@ -108,6 +110,16 @@ class CommandGroup(click.Group):
             if self._guess_command(args) in STATUS_COMMANDS:
                 error.exit_code = EXIT_PRISM_FAILED
             raise
+
+    def _with_command_first(self, args: list[str]) -> list[str]:
+        """Move a command that follows global options to the front, or insert the default one."""
+        options = {flag: each for each in GLOBAL_OPTIONS for flag in each.opts}
+        position = 0
+        while position < len(args) and (option := options.get(args[position].partition("=")[0])):
+            position += 1 if option.is_flag or "=" in args[position] else 2
+        if position < len(args) and args[position] in self._entries:
+            return [args[position], *args[:position], *args[position + 1 :]]
+        return [self.default, *args]
 
     def _guess_command(self, args: list[str]) -> str:
         """Return the name of the command in arguments with an invalid option; empty if none."""

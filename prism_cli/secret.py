@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 from prism.image.v1.image_pb2 import NodeFailure
@@ -17,7 +17,7 @@ from prism_client.sync.client import Client
 from prism_formats.archive import links
 
 #: Limit for reading a secret. The cluster accepts no secret this long.
-_READ_BYTES_MAX = 64 * 1024
+_READ_BYTES_MAX: Final = 64 * 1024
 
 
 @command(
@@ -69,7 +69,11 @@ def create(
     ] = "",
     replace: Annotated[
         bool,
-        typer.Option("--replace", help="Replace the value if there is a secret with this name."),
+        typer.Option(
+            "--replace",
+            help="Replace a secret with this name. Repeat its --host and --header: without --host, "
+            "programs can read the new value.",
+        ),
     ] = False,
 ) -> None:
     """Store a secret in the project, and print its name.

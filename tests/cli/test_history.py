@@ -150,3 +150,15 @@ def test_an_export_takes_names_with_a_region(inline: Run, fake: FakePrism) -> No
     fake.steps = [command(0, "make")]
     assert json.loads(inline("history", "export", "west/web").stdout)["sandbox_id"] == "sb-web"
     assert b"same region" in inline("history", "export", "west/a", "east/b", status=2).stderr
+
+
+def test_a_name_without_a_region_is_in_the_region_of_the_option(inline: Run) -> None:
+    done = inline("history", "export", "--region", "west", "west/web", "web", status=None)
+    assert b"same region" not in done.stderr
+
+
+def test_a_command_after_a_global_option_is_not_the_name_of_a_sandbox(
+    inline: Run, fake: FakePrism
+) -> None:
+    inline("history", "-o", "json", "--verbose", "ls")
+    assert fake.requests("ListHistories")
