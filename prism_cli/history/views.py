@@ -42,13 +42,13 @@ def _pairs(texts: Mapping[str, str]) -> list[str]:
     return [f"{key}={texts[key]}" for key in sorted(texts)]
 
 
-def _scores(history: pb.History) -> list[str]:
+def _scores(history: pb.History, digits: int = 15) -> list[str]:
     keys = sorted(history.scores, key=lambda key: (key != "reward", key))
-    return [f"{key}={history.scores[key]:g}" for key in keys]
+    return [f"{key}={history.scores[key]:.{digits}g}" for key in keys]
 
 
 def _first_scores(history: pb.History) -> str:
-    scores = _scores(history)
+    scores = _scores(history, digits=6)
     return ",".join([*scores[:2], "…"] if len(scores) > 2 else scores)
 
 

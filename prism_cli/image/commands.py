@@ -32,7 +32,7 @@ from prism_client.aio.images import import_image, list_images, pull_image
 from prism_client.data_sets.sources import S3, Links
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
-from prism_contract.image_names import parse_image, snapshot_name
+from prism_contract.image_names import parse_image, short_name, snapshot_name
 from prism_formats.archive import links
 
 #: Timeout for the removal of an image, which can have many files.
@@ -98,18 +98,19 @@ def pull_on_nodes(
         raise typer.BadParameter("cannot be combined with --node", param_hint="'--all-nodes'")
     request = image_pb2.PullImageRequest(image=image, node=node, all_nodes=all_nodes, shared=shared)
     pulled: list[image_pb2.Image] = []
-    failures = []
+    failures: dict[str, NodeFailure] = {}
     with Client(settings.client_config()) as client:
         for response in show_pull(image, iterate(pull_image(client.connection, request))):
             if response.HasField("image"):
                 pulled.append(response.image)
+                failures.pop(response.node_name, None)  # a resumed pull tries each node again
             if response.HasField("failure"):
-                failures.append(response.failure)
+                failures[response.node_name] = response.failure
     if pulled:
         # The image can have other references too.
         name = snapshot_name(image) or str(parse_image(image))
         write_change(settings.format, pulled[0], name)
-    fail_if_any(settings, [as_error(failure) for failure in failures])
+    fail_if_any(settings, [as_error(failure) for failure in failures.values()])
 
 
 @command(
@@ -276,7 +277,8 @@ def import_(
                 rootfs=rootfs,
             )
         )
-    write_each(settings.format, response.images, map(name_of, response.images))
+    names = (short_name(it) for each in response.images for it in each.references)
+    write_each(settings.format, response.images, names)
     fail_if_any(settings, [as_error(failure) for failure in response.failures])
 
 

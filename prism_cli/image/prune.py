@@ -26,6 +26,7 @@ def prune(settings: Settings) -> None:
 
     Entries that a running build uses are kept. The next builds take longer. To see the cache size,
     look for names that contain build-cache in `prismctl image ls` and `prismctl volume ls`.
+    The printed size includes layers that stay because other images use them.
     """
     with Client(settings.client_config()) as client:
         images, failures = run(list_images(client.connection))

@@ -3,8 +3,9 @@
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from typing import IO, Annotated
+from typing import Annotated
 
 import typer
 
@@ -15,7 +16,7 @@ from prism_cli.image.views import name_of
 from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import spinner, write_change, write_unless_table
+from prism_cli.terminal.output import spinner, write_all, write_change, write_unless_table
 from prism_cli.terminal.progress import progress
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import commit_sandbox, export_image, push_image
@@ -92,14 +93,15 @@ def receive_file(
         raise typer.BadParameter("standard output is a terminal", param_hint="'FILE'")
     size = 0
     with ExitStack() as stack:
-        target: IO[bytes] = sys.stdout.buffer
+        write: Callable[[bytes], object] = partial(write_all, 1)
         if file != "-":
             stack.enter_context(errors_of(Path(file), "FILE"))
-            target = stack.enter_context(write_atomically(Path(file), 0o666))
+            write = stack.enter_context(write_atomically(Path(file), 0o666)).write
         client = stack.enter_context(Client(settings.client_config()))
         advance = stack.enter_context(progress(f"receiving {name}", None, "bytes"))
         for data in iterate(read(client.connection)):
-            size += target.write(data)
+            write(data)
+            size += len(data)
             advance(len(data))
     if file != "-":
         write_unless_table(settings.format, {"file": file, "size_bytes": size}, file)

@@ -133,14 +133,14 @@ def read_settings() -> dict[str, Any] | None:
     try:
         if set(os.listdir(RUN)) <= {"settings.new"}:  # An interrupted `up` leaves this file.
             return None
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError, ValueError):
+            settings = json.loads((RUN / "settings").read_text())
+            if isinstance(settings, dict) and "base" in settings:
+                return settings
     except FileNotFoundError:
         return None
     except PermissionError:
         raise ClusterError(ownership_error(RUN)) from None
-    with contextlib.suppress(OSError, ValueError):
-        settings = json.loads((RUN / "settings").read_text())
-        if isinstance(settings, dict) and "base" in settings:
-            return settings
     raise ClusterError(
         f"{RUN} contains files that `{RUNNER} up` did not create; "
         "set PRISM_RUN_DIR to a new directory, or delete this one"
@@ -278,7 +278,7 @@ def delete_files() -> None:
 def start_time(pid: int) -> str | None:
     """Return the start time of a process in clock ticks since boot, or None if it does not run."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
         return None
     fields = stat.rpartition(")")[2].split()
@@ -342,7 +342,7 @@ def stop_all(names: list[str], *, with_sandboxes: bool = False) -> list[str]:
             stop(name)
             if with_sandboxes:
                 delete_sandboxes(name)
-        except ClusterError as error:
+        except (ClusterError, OSError) as error:
             problems.append(f"{name}: {error}")
 
     for name in names:
@@ -390,6 +390,7 @@ def stop_node_group() -> None:
         request = {"group": "local", "options": {}, "names": names}
         done = run(
             PYTHON,
+            "-P",  # do not import modules from the user's working directory
             "-m",
             "prism_control.scaling.providers.local",
             "stop",
@@ -429,7 +430,8 @@ def down_command() -> str:
 
 def up_command(**changed: str) -> str:
     """Return what to type to start this cluster again, with some variables changed."""
-    return _command("up", "PRISM_RUN_DIR", "PRISM_PORT_BASE", **changed)
+    kept = ("RUN_DIR", "PORT_BASE", "AGENTS", "EGRESS", "VM", "REGISTRIES", "AUTOSCALE")
+    return _command("up", *(f"PRISM_{name}" for name in kept), **changed)
 
 
 def _command(verb: str, *variables: str, **changed: str) -> str:

@@ -132,7 +132,8 @@ def _program() -> list[str]:
     program = os.path.abspath(sys.argv[0])
     if os.path.basename(program) == "prismctl" and os.access(program, os.X_OK):
         return [program]
-    return [sys.executable, "-m", "prism_cli"]
+    # `ssh` runs it in any directory, from which Python must not import modules.
+    return [sys.executable, "-P", "-m", "prism_cli"]
 
 
 def _quote(path: Path) -> str:

@@ -155,7 +155,7 @@ class Providers:
         if find_spec(module) is None:
             what = "make it executable: chmod +x" if path.exists() else "put a program at"
             raise ProviderError(f"there is no provider {name!r}: {what} {path}")
-        return sys.executable, "-m", module
+        return sys.executable, "-P", "-m", module
 
 
 class _Process(asyncio.SubprocessProtocol):

@@ -5,6 +5,7 @@ import os
 from base64 import b64encode
 from pathlib import Path
 
+import pytest
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1 import volume_pb2
@@ -61,11 +62,13 @@ def test_import_sends_standard_input(inline: Run, fake: FakePrism) -> None:
 
 
 def test_export_and_backup_write_a_complete_file_or_nothing(
-    inline: Run, fake: FakePrism, tmp_path: Path
+    inline: Run, fake: FakePrism, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     parts = [image_pb2.ExportImageResponse(data=data) for data in (b"one", b"two")]
     fake.answers |= {"ExportImage": parts, "Backup": parts}
-    assert inline("-o", "json", "image", "export", APP, "-").stdout == b"onetwo"
+    assert not inline("-o", "json", "image", "export", APP, "-").stdout
+    # Only direct writes to the descriptor wait for a pipe that is non-blocking.
+    assert capfd.readouterr().out == "onetwo"
     file = tmp_path / "file"
     for method, words in (("ExportImage", ("image", "export", APP)), ("Backup", ("backup",))):
         file.write_bytes(b"older")
@@ -197,3 +200,20 @@ def test_the_type_of_a_build_secret_is_not_ignored(inline: Run, tmp_path: Path) 
 def test_a_password_that_is_not_utf8_is_refused(inline: Run) -> None:
     done = inline("image", "login", "-u", "me", "--password-stdin", stdin=b"\xff", status=2)
     assert b"--password-stdin" in done.stderr
+
+
+def test_a_resumed_pull_reports_only_the_last_result_of_a_node(
+    inline: Run, fake: FakePrism
+) -> None:
+    fake.answers["PullImage"] = [
+        image_pb2.PullImageResponse(node_name="agent-2", failure=FAILURE),
+        image_pb2.PullImageResponse(node_name="agent-2", image=IMAGE),
+    ]
+    assert not inline("image", "pull", APP, "--all-nodes").stderr
+
+
+def test_import_prints_all_names_of_an_image(inline: Run, fake: FakePrism) -> None:
+    names = [APP, f"{REGISTRY}/app:2"]
+    image = image_pb2.Image(references=names)
+    fake.answers["ImportImage"] = image_pb2.ImportImageResponse(images=[image])
+    assert inline("image", "import", "-", stdin=b"tar").stdout.decode().split() == names

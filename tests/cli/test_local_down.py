@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -82,3 +83,30 @@ def test_down_succeeds_if_the_directory_is_a_link(
     cluster.write_settings({"base": None})
     cluster.down()
     assert not any(cluster.RUN.iterdir())
+
+
+def test_down_imports_no_module_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "local-12345678").mkdir()
+    monkeypatch.setattr(cluster, "NODES", tmp_path)
+    monkeypatch.setattr(cluster, "run", run := Mock(return_value=Mock(returncode=0)))
+    cluster.stop_node_group()
+    assert run.call_args.args[1:3] == ("-P", "-m")
+
+
+def test_a_daemon_that_cannot_be_stopped_is_only_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "stop", Mock(side_effect=PermissionError("denied")))
+    assert cluster.stop_all(["agent1"]) == ["agent1: denied"]
+
+
+def test_settings_that_cannot_be_read_are_not_called_foreign(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "RUN", tmp_path)
+    cluster.write_settings({"base": None})
+    with (
+        patch.object(Path, "read_text", side_effect=PermissionError),
+        pytest.raises(cluster.ClusterError, match="run this as "),
+    ):
+        cluster.read_settings()

@@ -71,3 +71,8 @@ def test_up_ignores_the_project_and_the_region_in_the_context_file(
     program.chmod(0o700)
     monkeypatch.setattr(cluster, "BIN", tmp_path)
     assert cluster.run("prismctl", timeout_s=30).stdout == ",\n"
+
+
+def test_advice_for_a_restart_keeps_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PRISM_EGRESS", "1")
+    assert "PRISM_EGRESS=1 " in cluster.up_command()
