@@ -148,9 +148,10 @@ def parse_name(text: str, field: str) -> str:
     Raises:
         InvalidArgumentError: The text is not a name pattern.
     """
+    # "*." is refused: it is what remains of "*.$DOMAIN" if the variable is empty.
+    if text == "*":
+        return text
     name = text.lower().removesuffix(".")
-    if name == "*":
-        return name
     labels = name.removeprefix("*.").split(".")
     if len(name) > _NAME_LENGTH_MAX or not all(map(_LABEL.fullmatch, labels)):
         raise InvalidArgumentError(
@@ -177,7 +178,8 @@ def parse_hostname(text: str, field: str) -> str:
     name = text.lower()
     if len(name) > _NAME_LENGTH_MAX or not _HOSTNAME.fullmatch(name) or name == "localhost":
         raise InvalidArgumentError(
-            f"{field}: {shorten(text)} is not a host name: use letters, digits, '-', '_' and '.'",
+            f"{field}: {shorten(text)} is not a host name for a sandbox: use letters, digits, '-', "
+            "'_' and '.', and not the name localhost",
             field=field,
         )
     return name

@@ -77,6 +77,11 @@ class OutgoingStream(Http2Protocol):
         self._http2.close()
         self._end(f"the connection was lost: {error or 'the server has closed it'}")
 
+    def abort(self) -> None:
+        """End the call at once. This also happens if the server is silent or sends invalid data."""
+        self._end("the connection was lost: there is no valid response from the server")
+        super().abort()
+
     def _check_later(self) -> None:
         self._check = self._loop.call_later(_CHECK_INTERVAL_S, self._check_now)
 

@@ -161,14 +161,13 @@ class RpcServer:
         Raises:
             StartupError: The socket cannot be created.
         """
-        with contextlib.suppress(FileNotFoundError):
-            path.unlink()
         # The path of a socket is limited to 107 bytes. A path through /proc/self/fd is short,
         # wherever the data directory is.
         directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         before = os.umask(0o177)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
+            path.unlink(missing_ok=True)
             listener.bind(f"/proc/self/fd/{directory}/{path.name}")
         except OSError as error:
             listener.close()

@@ -72,7 +72,9 @@ def test_invalid_network_is_refused_and_names_the_field(text: str) -> None:
     assert caught.value.field == "spec.network.allow[0].cidr"
 
 
-@pytest.mark.parametrize("text", ["", ".", "a..b", "*.*.b", "a*.b", "-a", "a b", "1.2.3.4", "ü.de"])
+@pytest.mark.parametrize(
+    "text", ["", ".", "a..b", "*.", "*.*.b", "a*.b", "-a", "a b", "1.2.3.4", "ü.de"]
+)
 def test_invalid_dns_name_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError):
         parse_name(text, "name")
@@ -90,7 +92,7 @@ def test_invalid_dns_name_is_refused(text: str) -> None:
     ],
 )
 def test_name_pattern_matches_whole_labels(pattern: str, name: str, allowed: bool) -> None:
-    assert parse_name(pattern.upper() + ".", "name") == pattern
+    assert parse_name(pattern if pattern == "*" else pattern.upper() + ".", "name") == pattern
     assert matches(pattern, name) is allowed
 
 
