@@ -10,6 +10,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -57,6 +58,8 @@ _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
 #: The response fields that identify the object that a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
+#: A token, also with a fingerprint or with some characters missing.
+_TOKEN: Final = re.compile(rf"{tokens.PREFIX}[0-9A-Za-z]{{20,}}(_[0-9a-f]+)?")
 #: A longer text is truncated in the log. Paths have their own limit.
 _TEXT_LENGTH_MAX: Final = 300
 #: The limit of Linux. With less, a caller could hide a file behind many slashes.
@@ -313,12 +316,10 @@ def _to_text(field: Any, value: str | bytes | int) -> str | int:
         return value if known is None else str(known.name)
     if isinstance(value, int):
         return value
-    # A user may pass a token by mistake where a name belongs. But a caller must not be able to
-    # hide a path behind the prefix, as in prism_a/../b.
-    if value.startswith(tokens.PREFIX) and "/" not in value:
-        return "(a token)"
     length_max = _PATH_LENGTH_MAX if field.name.endswith("path") else _TEXT_LENGTH_MAX
-    return value if len(value) <= length_max else f"{value[:length_max]}…"
+    # Some requests have a token, and a user may pass one by mistake where a name belongs.
+    text = _TOKEN.sub("(a token)", value[:length_max])
+    return text if len(value) <= length_max else f"{text}…"
 
 
 def _to_address(peer: str) -> str:

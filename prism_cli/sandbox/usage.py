@@ -76,18 +76,9 @@ class Measured:
             "node_name": node_of(self.sandbox),
             "state": state_name(self.sandbox.state),
             "cpu_millicores": self.cpu_millicores,
-            "usage": None if self.usage is None else _data_of(self.usage),
+            "usage": None if self.usage is None else message_to_dict(self.usage),
             "error": self.error or None,
         }
-
-
-def _data_of(usage: pb.SandboxUsage) -> dict[str, Any]:
-    """Return a measurement as data, with None for numbers that are not known."""
-    data = message_to_dict(usage)
-    for field in ("memory_bytes", "peak_memory_bytes", "processes", "disk_bytes", "oom_kills"):
-        if not usage.HasField(field):
-            data[field] = None
-    return data
 
 
 def _usage_cell(text: Callable[[pb.SandboxUsage], str]) -> Callable[[Measured], str]:

@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 
 #: Control characters that JSON allows in texts, but some terminals execute.
 _CONTROLS: Final = re.compile("[\x7f-\x9f]")
-#: Optional numeric fields that are shown as None when unset, because 0 is a valid value.
-_NULLABLE_FIELDS: Final = frozenset({"last_exit_code", "restored_step"})
 #: Spaces between two columns of a table.
 _GAP: Final = 2
 _STYLES: Final = {
@@ -81,9 +79,9 @@ class Column:
 def message_to_dict(message: Message) -> dict[str, Any]:
     """Return a message as data for JSON and YAML.
 
-    The keys are the field names of the proto, and all fields are present. A message that is not set
-    is None. Unlike in protobuf's own JSON, 64-bit integers are numbers, and enum values have no
-    prefix (READY).
+    The keys are the field names of the proto, and all fields are present. A message or an
+    optional field that is not set is None. Unlike in protobuf's own JSON, 64-bit integers are
+    numbers, and enum values have no prefix (READY).
     """
     return {field.name: _field(message, field) for field in message.DESCRIPTOR.fields}
 
@@ -95,9 +93,18 @@ def _field(message: Message, field: Any) -> Any:
         return {str(key): value[key] for key in sorted(value)}
     if field.is_repeated:
         return [_scalar(item, field) for item in value]
-    if (kind is not None or field.name in _NULLABLE_FIELDS) and not message.HasField(field.name):
+    if (kind is not None or _is_nullable(field)) and not message.HasField(field.name):
         return None
     return _scalar(value, field)
+
+
+def _is_nullable(field: Any) -> bool:
+    """Return whether a field is declared `optional`, so that "not set" differs from 0.
+
+    In a quota, both mean that there is no limit.
+    """
+    is_optional = getattr(field.containing_oneof, "name", "") == f"_{field.name}"
+    return is_optional and field.containing_type.name != "Quota"
 
 
 def _scalar(value: Any, field: Any) -> Any:

@@ -90,7 +90,7 @@ def format_cpu(millicores: int) -> str:
     """Return a text that `parse_cpu` can parse, such as `500m`, `2` or `1.5`."""
     if millicores % 1000 == 0:
         return str(millicores // 1000)
-    return f"{millicores}m" if millicores < 1000 else f"{millicores / 1000:g}"
+    return f"{millicores}m" if millicores < 1000 else str(millicores / 1000)
 
 
 def format_bytes(size: int) -> str:

@@ -8,12 +8,15 @@ from collections.abc import Callable
 import click
 import pytest
 from click.testing import CliRunner
-from prism.project.v1.project_pb2 import ListProjectsResponse
+from prism.project.v1.project_pb2 import ListProjectsResponse, Quota
+from prism.sandbox.v1.sandbox_pb2 import SandboxSpec, SandboxUsage
+from prism.volume.v1.volume_pb2 import Volume
 
 from prism_cli.app import app
 from prism_cli.completion import complete_location
 from prism_cli.signals import find_signal
 from prism_cli.terminal import quantities
+from prism_cli.terminal.output import message_to_dict
 from tests.cli.runners import Run, StartTerminal
 from tests.rigs import forks
 from tests.rigs.fakes.prism import FakePrism
@@ -146,3 +149,15 @@ def test_realtime_signals_have_the_names_of_kill() -> None:
 def test_the_option_name_takes_a_region_like_the_argument(inline: Run, fake: FakePrism) -> None:
     inline("create", "--name", "west/web")
     assert [each.name for each in fake.requests("CreateSandbox")] == ["web"]
+
+
+def test_a_number_that_is_not_known_is_null_in_json() -> None:
+    assert message_to_dict(Volume())["used_bytes"] is None
+    assert message_to_dict(Volume(used_bytes=0))["used_bytes"] == 0
+    assert message_to_dict(SandboxUsage())["memory_bytes"] is None
+    assert message_to_dict(SandboxSpec())["history_output_bytes"] is None
+    assert message_to_dict(Quota())["memory_bytes"] == 0
+
+
+def test_a_large_amount_of_cpu_is_not_rounded() -> None:
+    assert quantities.format_cpu(12_345_678) == "12345.678"

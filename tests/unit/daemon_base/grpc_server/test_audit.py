@@ -17,7 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2_grpc
 
 from prism_contract.errors import NotFoundError, PermissionDeniedError
 from prism_contract.rpc import channels
-from prism_daemon_base import audit, caller
+from prism_daemon_base import audit, caller, tokens
 from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.caller import Caller, Role
 from tests.rigs.rpc_servers import failure, serving
@@ -204,7 +204,7 @@ async def test_reads_are_recorded_only_on_request_or_if_refused(
     assert line["caller"] == "ci"
     assert line["target"] == {"sandbox": "web"}
     async with audited(tmp_path / "reads", with_reads=True) as other:
-        await other.stub.GetSandbox(pb.GetSandboxRequest(sandbox="prism_abc"), timeout=30)
+        await other.stub.GetSandbox(pb.GetSandboxRequest(sandbox=tokens.create_token()), timeout=30)
         (line,) = await other.lines(1)
     assert line["method"].endswith("/GetSandbox")
     assert line["target"]["sandbox"] == "(a token)"  # somebody has put it in place of a name
@@ -247,3 +247,17 @@ def test_calls_that_give_power_are_not_reads(name: str) -> None:
 @pytest.mark.parametrize("name", ["CountHistories", "SummarizeHistories"])
 def test_queries_of_histories_are_reads(name: str) -> None:
     assert audit.is_read(f"/prism.history.v1.HistoryService/{name}")
+
+
+@pytest.mark.parametrize(
+    ("path", "written"),
+    [("prism_data.db", "prism_data.db"), ("Bearer TOKEN", "Bearer (a token)")],
+)
+async def test_tokens_are_hidden_but_not_names_that_begin_like_them(
+    server: Server, path: str, written: str
+) -> None:
+    request = pb.RemoveFileRequest(path=path.replace("TOKEN", tokens.create_token()))
+    with pytest.raises(grpc.aio.AioRpcError):
+        await server.stub.RemoveFile(request, timeout=30)
+    (line,) = await server.lines(1)
+    assert line["target"] == {"path": written}
