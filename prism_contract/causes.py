@@ -93,7 +93,7 @@ class Condition:
             return f"{self.cause}: the sandbox comes back by itself, so try again"
         if self.cause in CLUSTER_FAULTS:
             return f"{self.cause}: the cluster has caused this, so try again in a new sandbox"
-        if self.cause == REQUESTED or self.state in _STARTING or not self.cause:
+        if self.cause == REQUESTED or self.state in _STARTING or self.state == "READY":
             return ""
         return f"{self.cause}: trying again without a change does not help"
 
