@@ -78,7 +78,7 @@ class ArchiveWriter(ABC):
 
     Attributes:
         files: Number of files and links that were written.
-        data_bytes: Bytes of files that were written.
+        data_bytes: Bytes of file data that were received, also of files that were not written.
         problems: The files that were not written: the first 1,000 problems.
         failures: The number of all problems, without warnings.
         marks_links: Whether to mark symbolic links as untrusted (see `links`). Set it when an

@@ -24,6 +24,8 @@ _PORT_MAX: Final = 65535
 _DURATION: Final = re.compile(
     r"0|(?:(?:[0-9]{1,9}\.?|[0-9]{0,9}\.[0-9]{1,9})(?:h|ms|us|ns|m|s)){1,9}"
 )
+#: Docker cannot read a configuration with a longer duration.
+_DURATION_MAX_NS: Final = 2**63 - 1
 #: The signal names of Linux. They are listed here because the client may run on another system.
 _SIGNAL: Final = re.compile(
     r"0*[1-9][0-9]*|(?:SIG)?(?:ABRT|ALRM|BUS|CH?LD|CONT|FPE|HUP|ILL|INT|IOT?|KILL|PIPE|POLL|PROF|PWR"
@@ -200,6 +202,8 @@ def _health_check(change: Instruction) -> dict[str, Any]:
             check[_CHECK_OPTIONS[name]] = _nanoseconds(given)
             if 0 < _nanoseconds(given) < _UNITS["ms"]:
                 raise change.error(f"--{name}={given} is too short: use at least 1ms")
+            if _nanoseconds(given) > _DURATION_MAX_NS:
+                raise change.error(f"--{name}={given} is too long: use at most 292 years")
         else:
             raise change.error(f"--{name}={given} is invalid: use a time such as 30s, or a number")
     return {name: each for name, each in check.items() if each}
@@ -207,4 +211,4 @@ def _health_check(change: Instruction) -> dict[str, Any]:
 
 def _nanoseconds(text: str) -> int:
     parts = re.findall(r"([0-9.]+)(h|ms|us|ns|m|s)", text)
-    return int(sum(parse_decimal(number) * _UNITS[unit] for number, unit in parts))
+    return round(sum(parse_decimal(number) * _UNITS[unit] for number, unit in parts))

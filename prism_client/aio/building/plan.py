@@ -142,6 +142,8 @@ def check_step(step: Instruction) -> None:
             raise step.error(f"--{name} can be used only once")
         if not value and name not in _SWITCHES:
             raise step.error(f"--{name} needs a value: use --{name}=VALUE")
+        if name in _SWITCHES and value.lower() not in ("", "true", "false"):
+            raise step.error(f"--{name} must be true or false")
         seen.add(name)
     if not step.text and step.name not in ("CMD", "ENTRYPOINT", "RUN"):
         raise step.error("it needs a value")

@@ -50,6 +50,7 @@ def test_new_entrypoint_removes_the_command_of_the_image_below() -> None:
         "RUN x",
         "USER",
         "EXPOSE x",
+        "HEALTHCHECK --timeout=999999999h CMD a",
         "EXPOSE" + " 1-65535" * 9999,
         f"HEALTHCHECK --interval={'9' * 5000}h CMD a",
     ],
