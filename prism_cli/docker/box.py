@@ -111,11 +111,12 @@ class Box:
             await self.handle.restart()
 
     async def _resolve(self, target: str) -> str:
-        """Return where a directory is mounted. Its target can be a link, such as /var/run."""
-        try:
-            return (await self.follow(target)).path
-        except NotFoundError:
-            return target
+        """Return where a target, which can be a link, leads, and add that path to `targets`."""
+        with suppress(NotFoundError):
+            target = (await self.follow(target)).path
+        if target not in self.targets:
+            self.targets.append(target)
+        return target
 
     async def call(self, method: str, request: Any) -> Any:
         """Call a method of the sandbox service for this sandbox."""

@@ -276,6 +276,8 @@ class Call:
             if self.has_begun:
                 return False
             value = {"message": f"prismctl has a bug: {error!r}"}
+            if isinstance(error, OSError) and error.errno:  # such as a full temporary directory
+                value = {"message": f"on the machine of prismctl: {error}"}
             status = 500
         if self.is_hijacked:
             return False

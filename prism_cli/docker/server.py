@@ -46,7 +46,6 @@ _VARIABLES: Final = {
 #: Variables that are removed, because they would send a client to another daemon, or make it expect
 #: TLS.
 _REMOVED_VARIABLES: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Limits the number of concurrent builds. It is high, so that the slow download or clone of one
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
@@ -110,9 +109,15 @@ async def _serve(engine: Engine, listener: socket.socket, argv: list[str]) -> in
             print_message(f"not all containers were removed; they expire soon: {error.message}")
 
 
+def _ending_signals() -> list[signal.Signals]:
+    """Return the signals to handle. An ignored SIGHUP stays ignored, so that nohup works."""
+    hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
+    return [signal.SIGINT, signal.SIGTERM, *hangup]
+
+
 async def _wait_for_signal(variables: dict[str, str]) -> int:
     stopped = asyncio.Event()
-    for number in _SIGNALS:
+    for number in _ending_signals():
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     # For Docker's clients, an empty variable is the same as a missing one.
     exported = variables | dict.fromkeys(_REMOVED_VARIABLES, "")
@@ -139,7 +144,7 @@ async def _run_program(argv: list[str], variables: dict[str, str]) -> int:
             with suppress(ProcessLookupError):
                 program.send_signal(number)
 
-    for number in _SIGNALS:
+    for number in _ending_signals():
         asyncio.get_running_loop().add_signal_handler(number, forward_signal, number)
     status = await program.wait()
     return _EXIT_SIGNAL - status if status < 0 else status

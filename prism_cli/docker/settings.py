@@ -294,6 +294,8 @@ class ContainerSettings:
             for each in published.parts(text) or [Fields({})]:
                 address = each.get("HostIp", "")
                 number = each.get("HostPort", "") or "0"
+                if re.fullmatch("[0-9]+-[0-9]+", number):
+                    raise refuse("a range of host ports", "name one port, or none for any port")
                 if not is_integer(number) or parse_integer(number) > _PORT_MAX:
                     raise DockerError(400, f"invalid port specification: {number!r}")
                 # Unlike Docker, the engine opens no port to other machines by default.

@@ -4,8 +4,10 @@ import asyncio
 import errno
 import io
 import json
+import signal
 import tarfile
-from collections.abc import AsyncIterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -16,12 +18,13 @@ import pytest
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker import server
 from prism_cli.docker.binds import Bind
 from prism_cli.docker.box import Box
 from prism_cli.docker.container import Container
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.health import Health
-from prism_cli.docker.http import Call, DockerError
+from prism_cli.docker.http import Call, DockerError, serve_connection
 from prism_cli.docker.networks import Network
 from prism_cli.docker.output import STDOUT, Output
 from prism_cli.docker.routes import (  # noqa: F401
@@ -434,5 +437,52 @@ async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
         patch("prism_cli.docker.box.AsyncSandbox"),
         patch("prism_cli.docker.binds.run_copy", side_effect=lambda _, copy, **__: copy(copier)),
     ):
-        await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
+        box = await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
+    assert {"/real/run", "/real/lock"} <= set(box.targets)  # an export leaves them out
     assert [it.args[2] for it in copier.upload_parts.call_args_list] == ["/real", "/real"]
+
+
+async def test_a_truncated_context_is_not_built(engine: Engine) -> None:
+    context = _tar("Dockerfile", "file", data=b"FROM app")
+    with (
+        patch("prism_cli.docker.routes.builds.build_image", side_effect=PrismError("it builds")),
+        pytest.raises(DockerError, match="incomplete"),
+    ):
+        await _ask(engine, "POST /build", context[: 3 * tarfile.BLOCKSIZE + 1])
+
+
+@pytest.mark.parametrize(("file", "name"), [("dockerfile", ""), ("Dockerfile", "/Dockerfile")])
+async def test_a_dockerfile_is_found_as_in_docker(engine: Engine, file: str, name: str) -> None:
+    with (
+        patch("prism_cli.docker.routes.builds.build_image", side_effect=PrismError("it builds")),
+        pytest.raises(PrismError, match="it builds"),
+    ):
+        await _ask(engine, "POST /build", _tar(file, data=b"FROM app"), dockerfile=name)
+
+
+async def test_a_full_disk_is_not_called_a_bug() -> None:
+    reader = asyncio.StreamReader()
+    reader.feed_data(b"GET / HTTP/1.0\r\n\r\n")
+    sent = bytearray()
+    handler = AsyncMock(side_effect=OSError(errno.ENOSPC, "full"))
+    await serve_connection(handler, reader, Mock(write=sent.extend, drain=AsyncMock()))
+    assert b"on the machine of prismctl: [Errno 28] full" in sent
+
+
+async def test_an_engine_under_nohup_ignores_sighup() -> None:
+    numbers: list[int] = []
+
+    def add_signal_handler(number: int, stop: Callable[[], None]) -> None:
+        numbers.append(number)
+        stop()
+
+    with (
+        patch.object(server, "make_request", return_value=pb.CreateSandboxRequest()),
+        patch.object(server, "Connection", return_value=AsyncMock()),
+        patch.object(server, "Engine", return_value=Mock(close=AsyncMock(return_value=[]))),
+        patch.object(signal, "getsignal", {signal.SIGHUP: signal.SIG_IGN}.get),
+        patch.object(asyncio.get_running_loop(), "set_default_executor"),
+        patch.object(asyncio.get_running_loop(), "add_signal_handler", add_signal_handler),
+    ):
+        await server.run_engine(Mock(), defaultdict(str), None, [])
+    assert numbers == [signal.SIGINT, signal.SIGTERM]

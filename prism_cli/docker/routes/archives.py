@@ -6,7 +6,6 @@ import os
 import posixpath
 import stat
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -15,7 +14,7 @@ from prism_cli.docker.box import MARK, Box, link_target
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
-from prism_contract.errors import NotFoundError
+from prism_contract.errors import NotFoundError, PrismError
 from prism_formats.archive.entry import END, Entry, Kind, encode
 
 #: Bits of Go's os.FileMode.
@@ -63,8 +62,12 @@ async def read_archive(engine: Engine, call: Call, name: str) -> None:
 
 async def _describe(box: Box, info: pb.FileInfo) -> dict[str, Any]:
     if target := link_target(info):
-        with suppress(NotFoundError):  # `docker cp -L` follows only once
-            target = (await box.follow(target)).path
+        try:
+            target = (await box.follow(target)).path  # `docker cp -L` follows only once
+        except PrismError as error:
+            # A link that leads nowhere can still be copied.
+            if not isinstance(error, NotFoundError) and not error.reason.startswith("FILE_"):
+                raise
     special = sum(theirs for ours, theirs in _SPECIAL_MODES.items() if info.mode & ours)
     return {
         "size": info.size_bytes,

@@ -61,8 +61,12 @@ def _unpack(file: IO[bytes], root: Path, call: Call) -> Path:
             unpacker.feed(part.data)
     if unpacker.failures:
         raise DockerError(400, f"the context cannot be written: {unpacker.problems[0].message}")
+    if not unpacker.is_complete:
+        raise DockerError(400, "the archive of the context is incomplete")
     name = call.text("dockerfile") or "Dockerfile"
-    given = (root / name).resolve()
+    if name == "Dockerfile" and not (root / name).exists() and (root / name.lower()).exists():
+        name = name.lower()
+    given = (root / name.lstrip("/")).resolve()
     if not given.is_relative_to(root.resolve()) or not given.is_file():
         raise DockerError(500, f"Cannot locate specified Dockerfile: {name}")
     # `$` and `\` have a meaning in a Dockerfile, except in single quotes.
