@@ -38,6 +38,14 @@ class Settings:
         """The output format; a table by default."""
         return self.output or Format.TABLE
 
+    def name_of(self, sandbox: str) -> str:
+        """Return a sandbox's name for a hint: REGION/NAME if the command line names one region."""
+        from prism_contract.regions import HERE, is_region_pattern
+
+        if not self.region or self.region == HERE or is_region_pattern(self.region):
+            return sandbox
+        return f"{self.region}/{sandbox}"
+
     def client_config(self, token: str | None = None) -> "ClientConfig":
         """Return where the cluster is, from the options, the environment and the context file.
 

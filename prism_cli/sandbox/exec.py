@@ -150,7 +150,7 @@ def exec_(
         raise typer.BadParameter("a detached command gets no input", param_hint="'-i'")
     if detach and usage:
         raise typer.BadParameter(
-            f"prismctl sandbox execs {name} shows it when the command has ended",
+            f"prismctl sandbox execs {settings.name_of(name)} shows it when the command has ended",
             param_hint="'--usage'",
         )
     if detach and on_disconnect == "kill":
@@ -196,7 +196,7 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
     if not os.isatty(0):
         raise typer.BadParameter(
             "standard input is not a terminal; to run a script from a pipe: "
-            f"prismctl exec -i {name} sh"
+            f"prismctl exec -i {settings.name_of(name)} sh"
         )
     terminal = local_terminal(True)
     argv = bash_or_sh()
@@ -274,6 +274,7 @@ def _newest_terminal(client: Client, name: str) -> str:
             return str(each.exec_id)
     if any(each.exec_id == "main" for each in listed):
         return "main"
+    name = client.connection.name_of(sandbox_pb2.Sandbox(name=name))
     raise NotFoundError(
         f"no command with a terminal is running in {name}; "
         f"`prismctl sandbox execs {name}` lists those that have ended"

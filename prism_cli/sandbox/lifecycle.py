@@ -25,7 +25,7 @@ from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.links import Stubs
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
-from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_until
+from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_limit_s, wait_until
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
@@ -83,10 +83,10 @@ def change_each(
                 changed[name] = client.call(method, request)
         if wanted is not None:
             connection = client.connection
-            limit_s = client.connection.timeout_s + extra_time_s
             for name in list(changed):
                 sandbox = changed.pop(name)
                 on_change = show_progress(show)
+                limit_s = wait_limit_s(connection, sandbox) + extra_time_s
                 waiting = wait_until(connection, sandbox, wanted, starting_from, on_change, limit_s)
                 with collect_failure(name):
                     changed[name] = run(waiting)

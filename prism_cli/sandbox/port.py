@@ -18,7 +18,8 @@ from prism_cli.terminal.output import write_change
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import find_sandbox
-from prism_client.ports import to_target, wakes
+from prism_client.aio.waking import may_wake
+from prism_client.ports import to_target
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.addresses import Address
@@ -33,6 +34,8 @@ _PORT_MAX: Final = 65_535
 _PORTS_MAX: Final = 64
 #: Timeout for checking whether a program listens on a port. The check normally takes milliseconds.
 _CHECK_TIMEOUT_S: Final = 1.0
+#: How long a signed URL is valid without --ttl.
+_TTL_S_DEFAULT: Final = 3600.0
 
 
 def parse_ports(text: str) -> tuple[int, int]:
@@ -128,7 +131,9 @@ def url(
     port: Annotated[
         int, typer.Argument(metavar="PORT", min=1, max=_PORT_MAX, help="Port of the sandbox.")
     ],
-    ttl: Annotated[float, time_option("--ttl", "How long the URL is valid, up to 30d.")] = "1h",  # type: ignore[assignment]  # typer parses it
+    ttl: Annotated[
+        float | None, time_option("--ttl", "How long the URL is valid, up to 30d.  [default: 1h]")
+    ] = None,
     public: Annotated[
         bool | None,
         typer.Option(
@@ -144,9 +149,14 @@ def url(
 
     If no program listens on the port yet, a message on standard error says so.
     """
+    if public and ttl is not None:
+        raise typer.BadParameter(
+            "a public port does not expire; it is public until you use --private",
+            param_hint="'--ttl'",
+        )
     with Client(settings.client_config()) as client:
         connection, sandbox = run(find_sandbox(client.connection, name))
-        port_url = run(create_url(connection, sandbox, port, ttl, public))
+        port_url = run(create_url(connection, sandbox, port, ttl or _TTL_S_DEFAULT, public))
         write_change(
             settings.format, {"url": port_url, "sandbox": sandbox.name, "port": port}, port_url
         )
@@ -173,7 +183,7 @@ async def _find_problem(
             if await PortForwarder(connection, sandbox).is_open(port):
                 return None
     except WrongStateError as error:
-        if wakes(sandbox.spec.labels):
+        if may_wake(sandbox):
             return None
         return f"the URL does not work yet: {format_error(error)}"
     except (PrismError, TimeoutError):

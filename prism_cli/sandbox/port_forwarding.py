@@ -54,6 +54,7 @@ def forward_ports(
     """
     with Client(settings.client_config()) as client:
         sandbox = _get_ready_sandbox(client, name)
+        name = client.connection.name_of(sandbox)
 
     def on_error(port: int, error: PrismError) -> None:
         print_message(f"{sandbox.name}:{port}: {error.message or error.reason}")
@@ -61,7 +62,7 @@ def forward_ports(
     with contextlib.ExitStack() as stack:
         listeners = [
             (
-                stack.enter_context(_listen(address or "127.0.0.1", local, sandbox.name, remote)),
+                stack.enter_context(_listen(address or "127.0.0.1", local, name, remote)),
                 remote,
             )
             for local, remote in ports
@@ -102,7 +103,7 @@ def _get_ready_sandbox(client: Client, name: str) -> pb.Sandbox:
     if sandbox.state != pb.SANDBOX_STATE_READY and not may_wake(sandbox):
         state = state_name(sandbox.state)
         message = f"sandbox {name} is {state}; its ports can be reached when it is READY"
-        hint = hint_of_state(state, name)
+        hint = hint_of_state(state, client.connection.name_of(sandbox))
         raise CliError(f"{message}; {hint}" if hint else message)
     return sandbox
 

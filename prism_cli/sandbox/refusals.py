@@ -42,10 +42,19 @@ def _is_missing(option: list[str], network: pb.Network) -> bool:
         (rule,) = wanted.allow
         return ipaddress.ip_network(rule.cidr).num_addresses == 1 and rule not in network.allow
     (name,) = wanted.allow_dns
-    if name.ports:
-        return "*" not in name.name and name not in network.allow_dns
-    # A lookup has no port, so each rule for the name allows it.
-    return "*" not in name.name and not any(matches(it.name, name.name) for it in network.allow_dns)
+    return "*" not in name.name and not any(
+        matches(it.name, name.name) and _has_ports(it, name) for it in network.allow_dns
+    )
+
+
+def _has_ports(rule: pb.EgressName, wanted: pb.EgressName) -> bool:
+    """Return whether a rule allows the wanted ports. A lookup has none, so each rule does."""
+    if wanted.ports and rule.protocol and rule.protocol != wanted.protocol:
+        return False
+    return not rule.ports or all(
+        any(it.first <= each.first and each.last <= (it.last or it.first) for it in rule.ports)
+        for each in wanted.ports
+    )
 
 
 def allow_command(sandbox: str, options: Iterable[list[str]]) -> str:

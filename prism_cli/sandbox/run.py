@@ -88,11 +88,6 @@ def run(
         )
     given["idle_timeout"] = given["idle_timeout"] or _IDLE_TIMEOUT_S
     request = make_request(name, **given)
-    if snapshot is not None:
-        # Imported here, because most runs do not need it.
-        from prism_cli.sandbox.create.start import apply_snapshot_option
-
-        apply_snapshot_option(settings, request, snapshot)
     terminal = local_terminal(tty)
     start = make_start(
         argv,
@@ -104,6 +99,13 @@ def run(
         timeout=timeout,
         cpu_time=cpu_time,
     )
+    # As for exec, --env overrides the variables of the local terminal, such as TERM.
+    start.env.update({key: value for key, value in request.spec.env.items() if key in start.env})
+    if snapshot is not None:
+        # Imported here, because most runs do not need it.
+        from prism_cli.sandbox.create.start import apply_snapshot_option
+
+        apply_snapshot_option(settings, request, snapshot)
     raise typer.Exit(_run_in_new(settings, request, start, terminal, shows_usage=usage))
 
 
@@ -175,12 +177,7 @@ def remove_at_end(
                 # The node removes the sandbox in any case. Waiting for it would add 60 ms.
                 with suppress(NotFoundError):
                     remove_sandbox(client, sandbox.id, force=True, wait=False)
-            if sandbox.spec.downloads:
-                # Imported here, because most runs do not need it.
-                from prism_cli.not_recorded import check_recording
-
-                check_recording(client, sandbox.spec.downloads)
-        except (PrismError, KeyboardInterrupt) as error:
+        except (PrismError, KeyboardInterrupt, SignalExitError) as error:
             why = error.message if isinstance(error, PrismError) else "interrupted"
             if sandbox.id:
                 print_message(
@@ -189,3 +186,11 @@ def remove_at_end(
                 )
             elif not had_no_effect(error):
                 print_message(f"a new sandbox may exist ({why}); prismctl ls lists it last")
+            if isinstance(error, SignalExitError):
+                raise
+        else:
+            if sandbox.spec.downloads:
+                # Imported here, because most runs do not need it.
+                from prism_cli.not_recorded import check_recording
+
+                check_recording(client, sandbox.spec.downloads)

@@ -173,5 +173,5 @@ def _find_history(client: Client, sandbox: sandbox_pb2.Sandbox) -> history_pb2.H
     except PrismError as error:
         if error.reason != DeadlineError.reason:
             return history_pb2.History(warning=error.message)
-        advice = f"to wait longer: prismctl history info {sandbox.name}"
+        advice = f"to wait longer: prismctl history info {client.connection.name_of(sandbox)}"
         return history_pb2.History(warning=f"no answer within {_NODE_TIMEOUT_S:g}s; {advice}")

@@ -193,7 +193,8 @@ class Meter:
         """Raise CliError if a name matches no sandbox with processes."""
         if self._missing:
             listed = ", ".join(sorted(self._missing))
-            raise CliError(f"no READY or PAUSED sandbox has this name: {listed}")
+            wanted = "these labels and this name" if self._labels else "this name"
+            raise CliError(f"no READY or PAUSED sandbox has {wanted}: {listed}")
 
     def _record(self, region: Region, measurements: list[Measured] | None) -> None:
         """Record the measurements of a region; None if it is unreachable or was removed."""

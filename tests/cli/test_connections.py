@@ -71,6 +71,7 @@ def test_hint_is_safe_to_paste_and_has_only_missing_rules(inline: Run, fake: Fak
         log.connections.add(allow_option=f"--allow-dns {name}")
     for option in ("--downloads direct", "--allow 0.0.0.0/0", "--allow [fd00::1]:22/udp"):
         log.connections.add(allow_option=option)
+    log.connections.add(allow_option="--allow-dns a.known.org:443")
     log.connections.add(allow_option="--allow-dns a.org:443")
     done = inline("sandbox", "connections", "web")
     assert done.stderr.endswith(b": prismctl sandbox allow web '[fd00::1]:22/udp' a.org:443\n")

@@ -124,3 +124,22 @@ def test_a_port_is_public_only_if_its_label_says_true() -> None:
 def test_gateway_url_with_an_open_bracket_is_an_invalid_argument() -> None:
     with pytest.raises(errors.InvalidArgumentError, match="not the URL of a gateway"):
         make_url("http://[::1", pb.Sandbox(), 80)
+
+
+def test_url_refuses_a_time_limit_for_a_public_port(inline: Run, fake: FakePrism) -> None:
+    done = inline("sandbox", "url", "web", "80", "--public", "--ttl", "10m", status=2)
+    assert b"--private" in done.stderr
+    assert not fake.requests("UpdateSandbox")
+
+
+def test_url_warns_only_if_no_request_wakes_the_sandbox(inline: Run, fake: FakePrism) -> None:
+    fake.put("saved", pb.SANDBOX_STATE_SAVED, has_saved_memory=True)
+    fake.put("failed", pb.SANDBOX_STATE_FAILED, spec={"labels": WAKE})
+    assert not inline("sandbox", "url", "saved", "80").stderr
+    assert b"does not work yet" in inline("sandbox", "url", "failed", "80").stderr
+
+
+def test_hints_keep_the_region_of_the_sandbox(inline: Run, fake: FakePrism) -> None:
+    fake.put("web", pb.SANDBOX_STATE_STOPPED)
+    done = inline("sandbox", "forward", "west/web", "80", status=1)
+    assert done.stderr.endswith(b"prismctl start west/web\n")

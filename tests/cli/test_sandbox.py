@@ -6,12 +6,14 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract import errors
+from prism_contract.limits import SANDBOX_WAIT_S
 from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.prism import FakePrism
 
@@ -265,6 +267,15 @@ def test_changes_of_the_state_wait_for_their_result(inline: Run, fake: FakePrism
     fake.answers["PauseSandbox"] = fake.put("web", reason="PAUSE_FAILED", message="no cgroup")
     result = inline("sandbox", "pause", "web", status=1)
     assert b"sandbox web is still READY: no cgroup" in result.stderr
+
+
+def test_a_change_of_a_restorable_sandbox_waits_as_long_as_in_the_sdk(
+    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait = AsyncMock(return_value=fake.put("web", spec={"on_node_loss": pb.ON_NODE_LOSS_RESTORE}))
+    monkeypatch.setattr("prism_cli.sandbox.lifecycle.wait_until", wait)
+    inline("start", "web")
+    assert wait.call_args.args[-1] == SANDBOX_WAIT_S
 
 
 def piece(
