@@ -132,7 +132,9 @@ def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
         check_range(slots, "--slots", 1, _SLOTS_MAX)
     return CapacityFlags(
         cpu_millicores=parse_cpu(cpu, "--cpu") if cpu else None,
-        memory_bytes=parse_size(memory, "--memory", common_limits.MEMORY_BYTES_MIN)
+        memory_bytes=parse_size(
+            memory, "--memory", common_limits.MEMORY_BYTES_MIN, common_limits.MEMORY_BYTES_MAX
+        )
         if memory
         else None,
         disk_bytes=parse_size(disk, "--disk", common_limits.DISK_BYTES_MIN) if disk else None,

@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from prism_agent.cluster import keeper_process
 from prism_agent.cluster.keeper_process import CONNECTION_PACKET, Contact, SharedTimes
+from prism_agent.paths import python_environment
 
 logger = logging.getLogger(__name__)
 
@@ -142,7 +143,7 @@ class LeaseKeeper:
         return subprocess.Popen(  # noqa: S603
             # Without the module `site`, it starts in half the time.
             [sys.executable, "-SP", "-m", keeper_process.__name__, self._lease_file],
-            env={**for_grpc, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            env={**for_grpc, **python_environment()},
             stdin=channel.fileno(),
             stdout=self._memory,
             stderr=subprocess.DEVNULL,

@@ -75,7 +75,7 @@ _UNITS: Final = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40,
 _DNS_PORT: Final = 53
 
 
-def parse_size(text: str, flag: str, minimum: int) -> int:
+def parse_size(text: str, flag: str, minimum: int, maximum: int = limits.AMOUNT_MAX) -> int:
     """Return the number of bytes that a text such as 512Mi, 4G or 1048576 stands for.
 
     Raises:
@@ -83,9 +83,10 @@ def parse_size(text: str, flag: str, minimum: int) -> int:
     """
     match = re.fullmatch(r"([0-9]{1,15})([KMGT]i|[kMGT]?)", text)
     size = parse_integer(match[1]) * _UNITS[match[2]] if match else 0
-    if size < minimum or size > limits.MEMORY_BYTES_MAX:
+    if size < minimum or size > maximum:
         raise InvalidArgumentError(
-            f"{flag}: {shorten(text)} is not a valid size: use {minimum // 2**20}Mi to 4096Gi",
+            f"{flag}: {shorten(text)} is not a valid size: "
+            f"use {minimum // limits.MIB}Mi to {maximum // limits.GIB}Gi",
             field=flag,
         )
     return size

@@ -82,7 +82,7 @@ def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool)
         with waiting(*python, "-c", _AGENT, str(archive)) as agent:
             _, worker = agent.children(recursive=True)
             assert_has_no_rights(worker.pid, user)
-            assert set(worker.environ()) == {"PYTHONPATH"}
+            assert set(worker.environ()) - {"LD_LIBRARY_PATH", "PYTHONHOME"} == {"PYTHONPATH"}
             top = Path(f"/proc/{worker.pid}")
             assert sorted(os.listdir(top / "fd")) == ["0", "1", "2"]
             assert str(archive) not in [each.path for each in worker.open_files()]

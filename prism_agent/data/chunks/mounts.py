@@ -32,6 +32,7 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.linux import loop_device
 from prism_agent.linux.mounts import copy_mount, create_mount
 from prism_agent.linux.user_namespace import has_root
+from prism_agent.paths import python_environment
 
 #: Number of file systems that stay mounted, so that later sandboxes share their page cache.
 _CACHED_MOUNTS_MAX: Final = 1024
@@ -299,7 +300,7 @@ class BlobMounts:
                 pass_fds=[device],
                 start_new_session=True,
                 cwd="/",
-                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                env=python_environment(),
             )
             if status:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")

@@ -23,6 +23,7 @@ from typing import IO, Final
 
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.project_processes import raise_oom_score
+from prism_agent.paths import python_environment
 
 #: By default, the parent ends after this time without a task.
 _IDLE_TIMEOUT_S: Final = 60.0
@@ -130,7 +131,7 @@ class Parent:
             process = subprocess.Popen(  # noqa: S603
                 # Without the module `site`, it starts in half the time.
                 [sys.executable, "-SP", "-m", self._module],
-                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                env=python_environment(),
                 stdin=parent_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

@@ -27,6 +27,7 @@ from prism_agent.network.proxy.control_channel import (
     Serve,
 )
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
+from prism_agent.paths import python_environment
 from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Mode
 from prism_contract.errors import PrismError
@@ -389,6 +390,6 @@ def _start(end: socket.socket, errors: int) -> subprocess.Popen[bytes]:
         cwd="/",
         env={
             **{name: os.environ[name] for name in _VARIABLES if name in os.environ},
-            "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
+            **python_environment(),
         },
     )

@@ -1,7 +1,9 @@
 """The lease keeper extends only a lease without a gap, and only while the agent is late."""
 
+import asyncio
 import os
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -14,6 +16,7 @@ from prism.sandbox.v1.sandbox_pb2 import SandboxSpec
 
 from prism_agent import limits
 from prism_agent.cluster import keeper_calls
+from prism_agent.cluster.keeper import LeaseKeeper
 from prism_agent.cluster.keeper_process import Contact, Keeper, SharedTimes
 from prism_agent.cluster.lease import NodeLease
 from prism_agent.guest.supervisor import protocol
@@ -153,3 +156,18 @@ async def test_a_held_lease_is_an_outage_for_commands_and_idle_timeouts() -> Non
     handle.execs.idle_s.return_value = 8000
     keeper.held_until_s = time.monotonic() - 3600
     await until(lambda: expire.called)
+
+
+async def test_the_keeper_inherits_the_path_of_libraries_but_no_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = Mock(side_effect=OSError)
+    monkeypatch.setattr(subprocess, "Popen", start)
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/python/lib")
+    monkeypatch.setenv("PRISM_TOKEN", "secret")
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(LeaseKeeper(tmp_path / "lease").run())
+        await asyncio.sleep(0)
+        running.cancel()
+    assert start.call_args.kwargs["env"]["LD_LIBRARY_PATH"] == "/opt/python/lib"
+    assert "PRISM_TOKEN" not in start.call_args.kwargs["env"]
