@@ -254,17 +254,18 @@ class FileWriter(_Writer):
         # A rotation must not rename a symbolic link, such as /dev/stdout.
         self._path = os.path.realpath(path)
 
-    def _open(self) -> int:
+    def _open(self, mode: int = 0o666) -> int:
         try:
-            return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, mode)
         except OSError as error:
             raise StartupError(f"--log-file: cannot write {self._path}: {error.strerror}") from None
 
     def _prepare(self) -> None:
         with contextlib.suppress(OSError, StartupError):  # the next batch tries again
-            if os.fstat(self._descriptor).st_size >= self._rotate_bytes:
+            status = os.fstat(self._descriptor)
+            if status.st_size >= self._rotate_bytes:
                 self._rotate()
-                self._use(self._open())
+                self._use(self._open(stat.S_IMODE(status.st_mode)))
 
     def _rotate(self) -> None:
         if not os.path.exists(self._path):

@@ -250,6 +250,10 @@ class MetricsServer:
         began_s, response = self._collected
         if began_s <= asked_s or response.content_type != content_type:
             began_s = time.monotonic()
-            response = _Response(HTTPStatus.OK, encode(self._registry), content_type)
+            try:
+                response = _Response(HTTPStatus.OK, encode(self._registry), content_type)
+            except Exception:
+                logger.exception("cannot collect the metrics")
+                return _Response(HTTPStatus.INTERNAL_SERVER_ERROR, b"see the log of the daemon\n")
             self._collected = (began_s, response)
         return response

@@ -3,12 +3,14 @@
 import json
 import re
 from collections import Counter
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 import yaml
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, Gauge
 
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.metrics import AgentMetrics, DataMetrics, UsageMetrics
@@ -66,6 +68,21 @@ def test_alerts_and_dashboard_use_metrics_that_exist(series: set[str]) -> None:
     used = {name for text in queries for name in re.findall(r"\b(?:prism_|grpc_server_)\w+", text)}
     assert len(used) > 20
     assert used <= series
+
+
+def test_a_scrape_that_fails_is_answered_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+    registry = CollectorRegistry()
+    Gauge("broken", "Fails.", registry=registry).set_function(lambda: 1 / 0)
+    address = Address("127.0.0.1", 0)
+    server = MetricsServer(address, "--metrics", registry, lambda: (True, ""), lambda: None)
+    server.start()
+    try:
+        with closing(HTTPConnection(address.host, server.address.port, timeout=30)) as client:
+            client.request("GET", "/metrics")
+            assert client.getresponse().status == 500
+    finally:
+        server.stop()
+    assert "ZeroDivisionError" in caplog.text
 
 
 def test_each_alert_names_its_section_and_has_a_test() -> None:

@@ -95,6 +95,17 @@ def test_rotation_keeps_three_old_files(tmp_path: Path) -> None:
     assert [it.read_text() for it in sorted(tmp_path.iterdir())] == ["i", "gh", "ef", "cd"]
 
 
+def test_a_private_log_file_stays_private_after_a_rotation(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    path.touch(0o600)
+    writer = FileWriter("log", str(path), rotate_bytes=1)
+    for text in "ab":
+        writer.write(text)
+        writer.drain(WAIT_S)
+    assert path.read_text() == "b"
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
 def test_rotation_leaves_a_symbolic_link_in_place(tmp_path: Path) -> None:
     link = tmp_path / "link"  # such as /dev/stdout
     link.symlink_to("log")
