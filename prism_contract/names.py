@@ -122,7 +122,8 @@ def validate_request_id(value: str, field: str = "request_id") -> str:
     if not 0 < len(value) <= limits.REQUEST_ID_LENGTH_MAX or not is_printable:
         raise InvalidArgumentError(
             f"{field}: {shorten(value)} is not a valid request id: use 1 to "
-            f"{limits.REQUEST_ID_LENGTH_MAX} printable ASCII characters, for example a UUIDv4",
+            f"{limits.REQUEST_ID_LENGTH_MAX} printable ASCII characters without spaces, for "
+            "example a UUIDv4",
             field=field,
         )
     return value
@@ -142,13 +143,15 @@ def validate_labels(labels: Mapping[str, str], field: str) -> dict[str, str]:
         if not _LABEL_NAME.fullmatch(name) or (slash and not _LABEL_PREFIX.fullmatch(prefix)):
             raise InvalidArgumentError(
                 f"{field}: {shorten(key)} is not a valid label key: use [PREFIX/]NAME, with 1 to "
-                "63 characters of A-Z, a-z, 0-9, '-', '_' and '.' in NAME",
+                "63 characters of A-Z, a-z, 0-9, '-', '_' and '.' in NAME; the first and last must "
+                "be a letter or digit, and PREFIX must be a DNS name in lower case",
                 field=field,
             )
         if value and not _LABEL_NAME.fullmatch(value):
             raise InvalidArgumentError(
                 f"{field}[{key}]: {shorten(value)} is not a valid label value: use up to 63 "
-                "characters of A-Z, a-z, 0-9, '-', '_' and '.'",
+                "characters of A-Z, a-z, 0-9, '-', '_' and '.'; the first and last must be a "
+                "letter or digit",
                 field=field,
             )
     return dict(labels)
@@ -193,7 +196,7 @@ def validate_env(env: Mapping[str, str], field: str) -> dict[str, str]:
         if not _ENV_KEY.fullmatch(key):
             raise InvalidArgumentError(
                 f"{field}: {shorten(key)} is not a valid variable name: use letters, digits "
-                "and '_'",
+                "and '_', and no digit at the start",
                 field=field,
             )
         if "\0" in value:

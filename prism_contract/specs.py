@@ -1,6 +1,7 @@
 """Derives the spec of a copy of a sandbox, such as a fork, from the spec of the original."""
 
 import copy
+import posixpath
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -41,12 +42,14 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
         # A duration or a list of rules replaces the old value as a whole.
         if isinstance(value, Message) and field.name != "limits":
             spec.ClearField(field.name)  # type: ignore[arg-type]
-    paths = {mount.path for mount in changes.volumes} | {mount.path for mount in changes.mounts}
+    # The original's paths and secrets are normalised already, but those of the changes are not.
+    paths = {posixpath.normpath(mount.path) for mount in changes.volumes}
+    paths |= {posixpath.normpath(mount.path) for mount in changes.mounts}
     spec.ClearField("volumes")
     spec.volumes.extend(mount for mount in original.volumes if mount.path not in paths)
     spec.ClearField("mounts")
     spec.mounts.extend(mount for mount in original.mounts if mount.path not in paths)
-    targets = {use.path or use.env for use in changes.secrets}
+    targets = {use.path or use.env or use.name for use in changes.secrets}
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
     spec.MergeFrom(changes)

@@ -17,8 +17,8 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 #: still sending, gRPC can lose the final status, but it delivers the initial metadata.
 FAILURE_KEY: Final = "prism-failure-bin"
 #: gRPC drops a response with more than 8 KiB of trailers, and the trailers contain up to three
-#: copies of the error message.
-_MESSAGE_LENGTH_MAX: Final = 1000
+#: copies of the error message. In one of them, each byte that is not ASCII takes three bytes.
+_MESSAGE_BYTES_MAX: Final = 1000
 
 #: gRPC status by error class. A class that is missing here has the status of its base class.
 STATUS_OF: Final[dict[type[errors.PrismError], grpc.StatusCode]] = {
@@ -88,9 +88,10 @@ def to_status(error: errors.PrismError) -> status_pb2.Status:
         sent = error.status
         return status_pb2.Status(code=sent.code, message=error.message, details=sent.details)
     # A file name that is not UTF-8 contains surrogates, which protobuf refuses.
-    message = error.message.encode(errors="backslashreplace").decode()
-    if len(message) > _MESSAGE_LENGTH_MAX:
-        message = message[:_MESSAGE_LENGTH_MAX] + "…"
+    encoded = error.message.encode(errors="backslashreplace")
+    message = encoded[:_MESSAGE_BYTES_MAX].decode(errors="ignore")
+    if len(encoded) > _MESSAGE_BYTES_MAX:
+        message += "…"
     status = status_pb2.Status(code=code_of(error).value[0], message=message)
     metadata = error.metadata | {"origin": error.origin}
     status.details.add().Pack(

@@ -279,6 +279,11 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
     server.verify_mode = ssl.CERT_OPTIONAL
     own = _check(role, files, server, client)
     trusted = certificates_in(authorities)
+    if not trusted:  # OpenSSL accepts more forms, and may have read a newer file
+        raise StartupError(
+            f"--tls-ca: {files.authorities} holds no certificates in plain PEM format: convert "
+            "each with `openssl x509 -in FILE`"
+        )
     authority = next((each for each in trusted if _verifies(each, server, role)), trusted[0])
     issuers = _subjects(authorities) - _subjects(regions) | {issuer_of(own)}
     if regions:

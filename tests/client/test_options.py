@@ -218,3 +218,11 @@ async def test_no_command_starts_if_its_input_cannot_be_sent() -> None:
 def test_a_sandbox_can_claim_a_timeout_of_a_command_that_has_none() -> None:
     with pytest.raises(ExecTimeoutError):
         check_time_limits(Result(137, reason="TIMEOUT"), None)
+
+
+def test_changes_of_a_copy_need_not_be_written_as_the_original_stores_them() -> None:
+    original = pb.SandboxSpec(
+        volumes=[{"name": "old", "path": "/data"}], secrets=[{"name": "KEY", "env": "KEY"}]
+    )
+    changes = pb.SandboxSpec(volumes=[{"name": "new", "path": "/data/"}], secrets=[{"name": "KEY"}])
+    assert inherit(original, changes) == changes

@@ -1,6 +1,8 @@
 """Errors are converted to gRPC statuses and back."""
 
+import base64
 import inspect
+from urllib.parse import quote
 
 import grpc
 import grpc.aio
@@ -39,7 +41,7 @@ def test_long_message_is_cut_to_fit_into_the_trailers() -> None:
     error = errors.InvalidArgumentError("é" * 1_000_000, field="f")
     packed = status.to_status(error)
     assert packed.message.endswith("…")
-    assert packed.ByteSize() < 8000
+    assert len(quote(packed.message)) + len(base64.b64encode(packed.SerializeToString())) < 8000
 
 
 @pytest.mark.parametrize(

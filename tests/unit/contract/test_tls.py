@@ -202,12 +202,15 @@ def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: 
     certificates.make(tmp_path, "agent")
     agent = certificates.files(made, "agent")
     other = certificates.files(tmp_path, "agent")
+    padded = tmp_path / "padded.pem"
+    padded.write_bytes(Path(agent.authorities).read_bytes().replace(b"\n", b" \n"))
     for changes, message in (
         (asdict(certificates.files(made, "control")), "cert: .* valid for agent.prism"),
         ({"certificate": other.certificate, "key": other.key}, "cert: .*signed by --tls-ca"),
         ({"key": other.key}, "key: .* is not the key"),
         ({"key": str(tmp_path / "missing")}, "key: .* cannot be read"),
         ({"authorities": agent.key}, "ca: .* holds no certificates"),
+        ({"authorities": str(padded)}, "ca: .* holds no certificates"),
     ):
         with pytest.raises(StartupError, match=f"^--tls-{message}"):
             tls.set_identity(PeerRole.AGENT, replace(agent, **changes))
