@@ -36,8 +36,12 @@ DURATION_S_MAX: Final = 100 * 366 * 86400.0
 PRIORITIES: Final = {"interactive": 100, "normal": 0, "batch": -100}
 
 
-def parse_cpu(text: str) -> int:
+def parse_cpu(text: str, most: int = CPU_MILLICORES_MAX) -> int:
     """Return millicores: `500m` is half a core, `2` and `0.5` count cores.
+
+    Args:
+        text: The amount.
+        most: The largest number of millicores. Default: the most that one sandbox can have.
 
     Raises:
         InvalidArgumentError: The text is not an amount of CPU, or it is out of range.
@@ -51,10 +55,8 @@ def parse_cpu(text: str) -> int:
             "or thousandths, such as 500m"
         ) from None
     millicores = Decimal(number) * scale  # exact, unlike a float
-    if not 1 <= millicores <= CPU_MILLICORES_MAX:
-        raise InvalidArgumentError(
-            f"{shorten(text)} is out of range: 1m to {CPU_MILLICORES_MAX // 1000}"
-        )
+    if not 1 <= millicores <= most:
+        raise InvalidArgumentError(f"{shorten(text)} is out of range: 1m to {most // 1000}")
     if millicores % 1:
         raise InvalidArgumentError(
             f"{shorten(text)} is too precise; the smallest step is a thousandth of a core (1m)"

@@ -6,6 +6,7 @@ import functools
 import http.client
 import json
 import os
+import shlex
 import shutil
 import socket
 import subprocess
@@ -391,6 +392,8 @@ def run_demo(ports: Ports) -> None:
         print(f"  $ prismctl --api={api} {shown}")
         done = run("prismctl", f"--api={api}", *arguments, timeout_s=COMMAND_TIMEOUT_S)
         if done.returncode != 0:
+            if "exec" in arguments:
+                run("prismctl", f"--api={api}", "rm", "-f", name, timeout_s=COMMAND_TIMEOUT_S)
             raise ClusterError(f"the demo failed: {done.stderr.strip() or done.stdout.strip()}")
         if "exec" in arguments:
             print(f"    {done.stdout.strip()}")
@@ -427,4 +430,5 @@ def prismctl_command() -> str:
     # The Makefile adds .venv to PATH, which the user's shell may lack.
     if "MAKELEVEL" not in os.environ and in_path and os.path.samefile(in_path, own):
         return "prismctl"
-    return str(own.relative_to(Path.cwd()) if own.is_relative_to(Path.cwd()) else own)
+    path = own.relative_to(Path.cwd()) if own.is_relative_to(Path.cwd()) else own
+    return shlex.quote(f"{path.parent}/{path.name}")  # a shell looks for a bare name only in PATH

@@ -133,7 +133,7 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
 def wait_until_started(
     client: Client, node_id: str, before: Sequence[pb.Sandbox], deadline: Deadline
 ) -> list[str]:
-    """Wait until the moved sandboxes run again. Return the names of any that miss the deadline.
+    """Wait until the moved sandboxes run again. Return those that are late or have no node.
 
     Args:
         client: The client.
@@ -142,12 +142,15 @@ def wait_until_started(
         deadline: The end of the wait.
     """
     ids = {one.id for one in before}
-    request = pb.ListSandboxesRequest(states=_ARRIVING, all_projects=True)
+    request = pb.ListSandboxesRequest(
+        states=(*_ARRIVING, pb.SANDBOX_STATE_PENDING), all_projects=True
+    )
     with spinner("starting") as show:
         while ids:
             sandboxes, _ = run(list_sandboxes(client.connection, request))
-            names = [one.name for one in sandboxes if one.id in ids and one.node_id != node_id]
-            if not names or not deadline.left_s:
+            moved = [one for one in sandboxes if one.id in ids and one.node_id != node_id]
+            names = [one.name for one in moved]
+            if not any(one.state in _ARRIVING for one in moved) or not deadline.left_s:
                 return names
             show(f"waiting for the start of {describe(names)}")
             time.sleep(_POLL_INTERVAL_S)

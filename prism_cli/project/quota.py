@@ -9,7 +9,7 @@ from prism_cli.terminal import quantities
 
 
 def _parse_cpu(text: str) -> int:
-    return 0 if text == "0" else quantities.parse_cpu(text)
+    return 0 if text == "0" else quantities.parse_total_cpu(text)
 
 
 def _parse_bytes(text: str) -> int:

@@ -48,6 +48,8 @@ EXPLANATIONS: Final = {
     "TIMEOUT": "killed, because the time of --timeout has passed",
     "NODE_OVERLOADED": "killed, because the time of --timeout has passed while it waited for a CPU "
     "(NODE_OVERLOADED: the cluster has caused this, so try again, or use --reserved-cpu)",
+    "SANDBOX_ENDED": "ended together with its sandbox (SANDBOX_ENDED); see prismctl sandbox "
+    "explain",
     "CPU_TIME_EXCEEDED": "killed, because it has used more than --cpu-time",
     "DISCONNECTED": f"killed, because it had no client for {DISCONNECT_GRACE_S:.0f} s "
     "(--on-disconnect kill)",
@@ -201,6 +203,8 @@ class AttachedExec:
                 if self._forward_signals:
                     self._send_sigpipe()
                 raise
+        if received.signal:
+            self._undo_modes()
         return received
 
     def _undo_modes(self) -> None:
@@ -252,6 +256,7 @@ class AttachedExec:
                 return data
             data, is_detaching = self._detach_keys.feed(data)
             if is_detaching:
+                self._loop.run(self._stream.send_input(data))  # what came before the keys
                 self._is_detaching = True
                 main_thread = threading.main_thread().ident
                 if sys.platform != "win32" and main_thread is not None:
@@ -316,7 +321,8 @@ class AttachedExec:
         if self._raw_terminal is not None and self._raw_terminal.is_raw:
             self._undo_modes()
             self._raw_terminal.restore()
-            write_all(2, b"\n")
+            with suppress(OSError):  # after SIGHUP, the terminal is gone
+                write_all(2, b"\n")
         if self._stream.exec_id and self._can_detach:
             state = "is still running; attach again"
             if self._is_killed_without_client:

@@ -30,6 +30,8 @@ def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
 
 
 parse_cpu: Final = _for_options(quantities.parse_cpu)
+#: For the sum of many sandboxes, which can have up to a billion cores.
+parse_total_cpu: Final = _for_options(lambda text: quantities.parse_cpu(text, most=10**12))
 parse_priority: Final = _for_options(quantities.parse_priority)
 parse_bytes: Final = _for_options(quantities.parse_bytes)
 parse_small_bytes: Final = _for_options(quantities.parse_small_bytes)

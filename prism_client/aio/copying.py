@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import os
+import select
 import stat
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -222,11 +223,15 @@ class Copier:
         """
 
         def read() -> Generator[Part, None, None]:
-            try:
-                while data := os.read(descriptor, CHUNK_BYTES_MAX):
-                    yield Part(data)
-            except OSError as error:
-                raise ClientError(f"cannot read the archive: {error.strerror}") from None
+            while True:
+                try:
+                    while data := os.read(descriptor, CHUNK_BYTES_MAX):
+                        yield Part(data)
+                    return
+                except BlockingIOError:  # another process has made the pipe non-blocking
+                    select.select([descriptor], [], [])
+                except OSError as error:
+                    raise ClientError(f"cannot read the archive: {error.strerror}") from None
 
         info = self._remote(sandbox).find(path)
         if info is None or info.type != pb.FILE_TYPE_DIRECTORY:

@@ -7,6 +7,7 @@ import signal
 import stat
 import tarfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -383,3 +384,13 @@ def test_a_download_can_keep_the_owners(inline: Run, fake: FakePrism, tmp_path: 
     inline("cp", "-a", "web:owned", str(copy := tmp_path / "copy"))
     assert copy.stat().st_uid == 7
     assert copy.stat().st_gid == 8
+
+
+def test_an_archive_can_come_from_non_blocking_input(
+    inline: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = os.read
+    stdin = Mock(side_effect=[BlockingIOError(), END, b""])
+    monkeypatch.setattr(os, "read", lambda file, size: read(file, size) if file else stdin())
+    monkeypatch.setattr("select.select", Mock())
+    inline("cp", "-", "web:")

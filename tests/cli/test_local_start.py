@@ -1,6 +1,7 @@
 """The flags that `prismctl up` gives to its daemons, and the commands that it suggests."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -76,3 +77,22 @@ def test_up_ignores_the_project_and_the_region_in_the_context_file(
 def test_advice_for_a_restart_keeps_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRISM_EGRESS", "1")
     assert "PRISM_EGRESS=1 " in cluster.up_command()
+
+
+@pytest.mark.parametrize(("place", "shown"), [("a b", "./prismctl"), (".", "'a b/prismctl'")])
+def test_the_suggested_program_can_be_pasted_into_a_shell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, shown: str
+) -> None:
+    (tmp_path / "a b").mkdir()
+    monkeypatch.setattr(start, "BIN", tmp_path / "a b")
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.chdir(tmp_path / place)
+    assert prismctl_command() == shown
+
+
+def test_a_demo_that_fails_leaves_no_sandbox(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Mock(side_effect=lambda *words, **_: Mock(returncode=int("exec" in words)))
+    monkeypatch.setattr(start, "run", run)
+    with pytest.raises(cluster.ClusterError, match="the demo failed"):
+        start.run_demo(Ports(None))
+    assert "rm" in run.call_args.args

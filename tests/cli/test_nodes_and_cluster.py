@@ -213,3 +213,17 @@ def test_doctor_uses_the_region_option(fake: FakePrism, monkeypatch: pytest.Monk
     monkeypatch.setenv("PRISM_REGION", "not valid")
     fake.answers["GetCluster"] = cluster_pb2.Cluster()
     assert "answers" in api_check(Settings(region="west", request_timeout=30)).message
+
+
+def test_a_project_can_have_more_cores_than_one_sandbox(inline: Run, fake: FakePrism) -> None:
+    inline("project", "update", "evals", "--cpu", "10000")
+    assert fake.requests("UpdateProject")[0].quota.cpu_millicores == 10_000_000
+
+
+def test_drain_names_a_moved_sandbox_that_has_found_no_node(
+    inline: Run, fake: FakePrism, node: node_pb2.Node
+) -> None:
+    node.cordoned = True
+    fake.put("box", pb.SANDBOX_STATE_PENDING, node_id="another")
+    done = inline("node", "drain", "agent-1", "--deadline", "1s", "--wait")
+    assert b"not running yet: 1 sandbox (box)" in done.stderr

@@ -2,9 +2,13 @@
 
 import signal
 import termios
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.sandbox import attached_exec
+from prism_cli.terminal.errors import SignalExitError
 from prism_cli.terminal.local import DetachKeys, ScreenModes
 from tests.cli.runners import Run, StartTerminal
 from tests.rigs.fakes.execs import PROGRAMS
@@ -133,3 +137,32 @@ def test_views_that_only_a_terminal_gets(
     start_terminal: StartTerminal, line: str, shown: bytes
 ) -> None:
     start_terminal(*line.split()).wait_for_output(shown)
+
+
+@pytest.fixture
+def stream(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The stream of an `AttachedExec`, whose standard output is a terminal."""
+    made = Mock(open=AsyncMock(), end_input=AsyncMock(), send_input=AsyncMock(), exec_id="")
+    monkeypatch.setattr(attached_exec, "ExecStream", Mock(return_value=made))
+    monkeypatch.setattr("os.isatty", lambda _: True)
+    monkeypatch.setattr(attached_exec, "threading", MagicMock())
+    return made
+
+
+def test_the_modes_of_a_command_that_was_killed_are_taken_back(
+    stream: Mock, capfd: pytest.CaptureFixture[str]
+) -> None:
+    killed = pb.ExecExit(exit_code=137, signal=9, reason="TIMEOUT")
+    stream.receive = AsyncMock(side_effect=[pb.ExecOutput(data=b"\x1b[?1049h"), killed])
+    attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=Mock()).run()
+    assert capfd.readouterr().out.endswith("\x1b[?1049l")
+
+
+def test_a_hangup_ends_with_its_signal_although_the_terminal_is_gone(
+    stream: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attached_exec, "write_all", Mock(side_effect=OSError))
+    terminal = Mock(enter_raw=lambda: signal.raise_signal(signal.SIGTERM))
+    stream.receive = AsyncMock()
+    with pytest.raises(SignalExitError):
+        attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=terminal).run()
