@@ -177,8 +177,9 @@ class Moves:
                 record, disks[key] = await stack.enter_async_context(
                     self._sandboxes.access.hold_stopped(key)
                 )
+                records[key] = record
                 offer.disks[key].image = record.image
-                offer.disks[key].layers.extend(records.setdefault(key, record).layers)
+                offer.disks[key].layers.extend(record.layers)
                 offer.disks[key].began_with_disk = record.began_with_disk
                 if (recorder := self._sandboxes.histories.find(key)) is not None:
                     # The history of a saved machine has no end yet. This node will add one.

@@ -67,7 +67,8 @@ class Rescue:
         try:
             if blobs and path.exists() and map_of(path).exists():
                 blob = self._data.store / "chunks" / "blobs" / blobs[0]
-                set_aside(self._data.path, f"{key}-base", link_base_snapshot(path, blob))
+                if blob.exists():  # otherwise no later session could keep it either
+                    set_aside(self._data.path, f"{key}-base", link_base_snapshot(path, blob))
             set_aside(self._data.path, key, path)
         except OSError as error:
             raise SessionRefusedError(f"cannot keep the disk of {key}: {error}") from None

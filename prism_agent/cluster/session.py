@@ -213,7 +213,7 @@ class Session:
         failure: BaseException | None = None
         try:
             await self._run_session(agent_pb2_grpc.AgentGatewayStub(channel), address)
-        except* (grpc.aio.AioRpcError, PrismError, TimeoutError) as group:
+        except* (grpc.aio.AioRpcError, PrismError, OSError) as group:
             failure = first_exception(group)
         finally:
             await channel.close()
@@ -256,12 +256,13 @@ class Session:
     ) -> None:
         """Register, then exchange messages until the session fails."""
         call = stub.Session()
+        write = _Writer(call).write
         try:
             sent_s = time.monotonic()
             async with asyncio.timeout(ACCEPT_TIMEOUT_S):
                 devices = dict(self._node.capacity.devices)
                 for message in registration_messages(self._registration()):
-                    await call.write(message)
+                    await write(message)
                 await call.initial_metadata()
             async with asyncio.timeout(WELCOME_TIMEOUT_S):
                 first = await _read(call)
@@ -269,7 +270,6 @@ class Session:
             self._reports.resend()
             self._usage.restart()
             async with asyncio.TaskGroup() as group:
-                write = _Writer(call).write
                 group.create_task(self._renew_lease(stub, first.welcome.lease_token))
                 group.create_task(self._send_heartbeats(write, devices))
                 group.create_task(self._send_reports(write))

@@ -6,4 +6,6 @@
 - `disks` holds the files that sandboxes write, and `snapshots` saves these files.
 - `replicas` fetches objects from other nodes, and reports this node's replicas to the leader.
 - `object_store` writes objects to S3, and reads them there.
+- `logs` stores the steps of histories, and `views` reads and compares saved files.
+- `workers` runs work on files in processes of their project.
 """
