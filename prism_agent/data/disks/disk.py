@@ -48,6 +48,8 @@ _MKFS: Final = (
 )  # fmt: skip
 #: The block size of the file system. It must match `-b` in `_MKFS`.
 BLOCK_BYTES: Final = 4096
+#: ext4 does not use the end of a file if that is too small for the tables of a block group.
+_UNUSED_BLOCKS_MAX: Final = 2200
 #: Timeout for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
 _TOOL_TIMEOUT_S: Final = 600.0
 #: Exit status of e2fsck if there is no error left.
@@ -139,6 +141,7 @@ class Disks:
             OSError: FileNotFoundError if the disk does not exist; otherwise as for `open`.
         """
         wait_until_released(path)
+        unused_blocks = _UNUSED_BLOCKS_MAX if path.stat().st_size >= size_bytes else 0
         try:
             mount, blocks = _mount(path)
         except OSError as error:
@@ -147,7 +150,7 @@ class Disks:
             logger.warning("repairing a disk", extra={"disk": str(path), "error": str(error)})
             _repair(path)
             mount, blocks = _mount(path)
-        if blocks >= size_bytes // BLOCK_BYTES:
+        if blocks + unused_blocks >= size_bytes // BLOCK_BYTES:
             return mount
         os.close(mount)
         wait_until_released(path)
@@ -170,11 +173,11 @@ class Disks:
         with self._lock:
             if not template.exists():
                 self._templates.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._make_template(template, size_bytes)
                 templates = self._templates.glob("disk-*")
                 by_age = sorted(templates, key=lambda each: each.stat().st_mtime_ns)
-                for old in by_age[:-_TEMPLATES_MAX]:
+                for old in by_age[: 1 - _TEMPLATES_MAX]:
                     old.unlink()
+                self._make_template(template, size_bytes)
             return template.open("rb")
 
     def _make_template(self, template: Path, size_bytes: int) -> None:

@@ -87,12 +87,15 @@ def open_directory(path: Path) -> str:
     draft = path / f"{_ID}.{generate_id('new')}"
     try:
         if not file.exists():
-            draft.write_text(f"{generate_id('dir')}\n", encoding="ascii")
-            with contextlib.suppress(FileExistsError):  # another node was faster
-                os.link(draft, file)
-            draft.unlink()
+            try:
+                draft.write_text(f"{generate_id('dir')}\n", encoding="ascii")
+                _sync(draft)
+                with contextlib.suppress(FileExistsError):  # another node was faster
+                    os.link(draft, file)
+            finally:
+                draft.unlink(missing_ok=True)
         found = _read_id(path)
-    except (OSError, ValueError) as error:
+    except OSError as error:
         raise StartupError(
             f"--network-volumes: {path}: {error}: mount the directory on this node, so that the "
             "agent can write to it"
@@ -103,7 +106,7 @@ def open_directory(path: Path) -> str:
 
 
 def _read_id(path: Path) -> str:
-    return (path / _ID).read_text(encoding="ascii").strip()
+    return (path / _ID).read_text(encoding="ascii", errors="replace").strip()
 
 
 class NetworkVolumes:
@@ -158,7 +161,7 @@ class NetworkVolumes:
             raise OSError(errno.EIO, f"the file server of {self._directory} does not answer")
 
     def _ask_server(self) -> None:
-        with contextlib.suppress(OSError, ValueError):  # the caller's next access fails too
+        with contextlib.suppress(OSError):  # the caller's next access fails too
             _read_id(self._directory)
 
     def mount(
@@ -277,14 +280,14 @@ class NetworkVolumes:
             if lock.acquire(blocking=False):  # otherwise it is being mounted
                 try:
                     if self._release(self._directory / volume_id):
-                        del self._unreleased[volume_id]
+                        self._unreleased.pop(volume_id, None)
                 except OSError as error:  # still release the other volumes
                     problem = error
                 finally:
                     lock.release()
         for volume_id, due_s in tuple(self._removed_s.items()):
             if due_s <= time.monotonic():
-                del self._removed_s[volume_id]
+                self._removed_s.pop(volume_id, None)
                 _remove(self._directory / volume_id)
         if problem is not None:
             raise problem
@@ -293,7 +296,7 @@ class NetworkVolumes:
     def _release(self, directory: Path) -> bool:
         """Release a volume, unless it is mounted. Return False if this node still holds it."""
         try:
-            known = self._unreleased[directory.name]
+            known = self._unreleased.get(directory.name)  # another thread may have released it
             if known and loop_device.find(directory / known):
                 return False
             claims = _read_claims(directory)

@@ -139,3 +139,10 @@ def test_repair_does_not_use_a_device_that_a_copy_of_the_superblock_names(tmp_pa
         assert journal.stat().st_mtime == 0
     finally:
         os.close(device)
+
+
+def test_new_template_is_kept_after_the_clock_went_back(tmp_path: Path) -> None:
+    for number in range(16):
+        (old := tmp_path / f"disk-1-{number}").touch()
+        os.utime(old, (1 << 32, 1 << 32))
+    Disks(tmp_path).create(tmp_path / "new", 2 * MIB)

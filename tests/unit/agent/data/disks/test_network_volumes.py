@@ -306,3 +306,19 @@ def test_a_copy_that_fails_leaves_no_file(
     with pytest.raises(OSError, match="no space"):
         Node(tmp_path, "two").open(2)
     assert list(disk.parent.glob("disk-*")) == [disk]
+
+
+def test_two_threads_can_release_at_once(
+    tmp_path: Path, disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, "one")
+    node.open(1)
+    node.open(1, "vol-2")
+
+    def overtake(_: int) -> None:
+        monkeypatch.setattr(os, "fsync", lambda _: None)
+        node.volumes.release_unused()
+
+    monkeypatch.setattr(os, "fsync", overtake)
+    assert node.volumes.release_unused()
+    assert disk.exists()
