@@ -50,7 +50,7 @@ def remove_each(
     removed: list[str] = []
     with Client(settings.client_config()) as client, ExitStack() as at_end:
         at_end.callback(write_removed, settings.format, removed)  # also after Ctrl-C
-        for name in names:
+        for name in dict.fromkeys(names):
             try:
                 is_removed, failed = remove(client, name)
             except PrismError as error:

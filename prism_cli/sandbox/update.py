@@ -52,7 +52,7 @@ _Label = Annotated[
     ),
 ]
 _DenyAll = Annotated[
-    bool, typer.Option("--deny-all", help="Allow no connections to other machines.")
+    bool, typer.Option("--deny-all", help="Remove all network rules. A private network stays.")
 ]
 
 

@@ -114,12 +114,12 @@ def restore(
     """
     with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
         if is_integer(snapshot_name):
-            _, sandbox = run(find_sandbox(client.connection, name))
+            connection, sandbox = run(find_sandbox(client.connection, name))
             if sandbox.spec.history.ToNanoseconds():
                 number = snapshot_name
                 snapshot_name = step_name(sandbox.id, parse_integer(snapshot_name[:20]))
                 with suppress(NotFoundError):
-                    run(get_snapshot(client.connection, number))
+                    run(get_snapshot(connection.to(sandbox), number, here_only=True))
                     raise typer.BadParameter(
                         f"{number} is also the name of a snapshot: write {snapshot_name} for the "
                         f"step, or {SNAPSHOT}{number}"
@@ -157,7 +157,7 @@ def fork(
         typer.Option(
             "--name",
             metavar="NAME",
-            help="Name of the new sandbox; with --count, NAME-1 to NAME-N.  "
+            help="Name of the new sandbox; several are named NAME-1 to NAME-N.  "
             "[default: generated names]",
         ),
     ] = "",

@@ -72,6 +72,9 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
         (b"env: {A: x, A: y}", b"env: 'A' is given twice"),
         (b"public_ports: [80, 0]", b"is not a list of ports"),
         (b"snapshot: a\nimage: b\n", b"snapshot: cannot be combined with image"),
+        (b"processes: 0", b"line 1: processes: '0' is out of range"),
+        (b"image: ''", b"'--image': is empty"),
+        (b"request_id: ''", b"'--request-id': is empty"),
         (b"", b"describes no sandbox"),
     ],
 )

@@ -42,6 +42,8 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         value = given.get(flag.name)
         if value is not None and value != flag.default:
             hint = f"'--{flag.name.replace('_', '-')}'"
+            if value == "":  # such as an unset variable of a script
+                raise typer.BadParameter("is empty", param_hint=hint)
             try:
                 _set(request, flag, value)
             except InvalidArgumentError as error:

@@ -8,6 +8,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Literal, get_args, get_origin
@@ -223,16 +224,18 @@ def _quantity(parse: Callable[[str], Any]) -> Callable[[Any], Any]:
     return read
 
 
-def _integer(value: Any) -> int:
+def _integer(value: Any, least: int, most: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
         raise typer.BadParameter(f"{shorten(str(value))} is not an integer")
-    if not -(2**31) <= value < 2**31:
-        raise typer.BadParameter(f"{value} is out of range")
+    if not least <= value <= most:
+        raise typer.BadParameter(f"{shorten(str(value))} is out of range: {least} to {most}")
     return value
 
 
 def _ports(value: Any) -> list[int]:
-    if not isinstance(value, list) or not all(1 <= _integer(item) <= 65_535 for item in value):
+    if not isinstance(value, list) or not all(
+        type(item) is int and 1 <= item <= 65_535 for item in value
+    ):
         raise typer.BadParameter("is not a list of ports")
     return value
 
@@ -276,6 +279,8 @@ def _reader(flag: Flag) -> Callable[[Any], Any]:
         return _quantity(option.parser)
     if get_origin(kind) is Literal:
         return _choice(*get_args(kind))
+    if kind is int:
+        return partial(_integer, least=option.min, most=option.max)
     field = attrgetter(flag.field)(pb.CreateSandboxRequest())
     if kind == list[str] and isinstance(field, Mapping):
         return _pairs
@@ -285,7 +290,6 @@ def _reader(flag: Flag) -> Callable[[Any], Any]:
 _READER_OF_TYPE: Final[dict[object, Callable[[Any], Any]]] = {
     str: _text,
     bool: _flag,
-    int: _integer,
     list[str]: _texts,
     list[int]: _ports,
 }
