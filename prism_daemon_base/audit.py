@@ -215,7 +215,7 @@ class AuditRecord:
 
     def end(self, code: grpc.StatusCode) -> None:
         """Write the entry if this call is audited."""
-        if code in _REFUSED:
+        if code in _REFUSED and not self._has_response:
             self._log.write_refusal(self._fields(code.name))
         elif self._is_wanted:
             self._log.write(self._fields(code.name))

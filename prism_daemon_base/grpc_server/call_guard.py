@@ -168,7 +168,8 @@ class CallGuard:
         except PermissionDeniedError:
             if record is not None and has_one_request and caller.identity.get().name:
                 # Read the request, so that the audit log shows what this identity tried to do.
-                record.watch(await context.read_request(_bytes_max(path)))
+                with contextlib.suppress(InvalidArgumentError, DecodeError):
+                    record.watch(await context.read_request(_bytes_max(path)))
             raise
         identity = caller.identity.get()
         if identity is not caller.ANONYMOUS:
@@ -395,18 +396,14 @@ def _as_prism_error(error: BaseException) -> PrismError | None:
     return None
 
 
-def _code_of_failure(
-    error: BaseException, context: grpc.aio.ServicerContext[Any, Any]
-) -> grpc.StatusCode:
+def _code_of_failure(error: BaseException, context: ServerCall) -> grpc.StatusCode:
     expected = _as_prism_error(error)
     if expected is not None:
         return code_from_number(to_status(expected).code)
-    if is_end_of_call(error):
-        return grpc.StatusCode.CANCELLED
-    if isinstance(error, grpc.aio.AbortError):
-        # The type stubs promise a StatusCode, but grpc.aio returns its number.
-        code: Any = context.code()
-        return code if isinstance(code, grpc.StatusCode) else code_from_number(int(code or 2))
+    if is_end_of_call(error) or isinstance(error, grpc.aio.AbortError):
+        # The call has a status if the server has ended it, for example at its deadline.
+        code: grpc.StatusCode | None = context.code()
+        return code or grpc.StatusCode.CANCELLED
     return grpc.StatusCode.INTERNAL
 
 

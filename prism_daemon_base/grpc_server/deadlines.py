@@ -71,11 +71,13 @@ class Deadlines:
         try:
             return await work
         except asyncio.CancelledError as error:
-            if is_late and task.uncancel() <= before:
+            if is_late and task.cancelling() <= before + 1:
                 raise TimeoutError from error
             raise
         finally:
             self.remove(handle)
+            if is_late:
+                task.uncancel()
 
     def close(self) -> None:
         """Cancel all deadlines."""

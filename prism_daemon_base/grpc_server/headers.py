@@ -126,5 +126,6 @@ def status(code: grpc.StatusCode, message: str) -> bytes:
     number = str(code.value[0])
     if not message:
         return f"grpc-status\0{number}\0".encode()
-    text = quote(message, safe=_MESSAGE_SAFE, errors="replace")
+    # HTTP/2 forbids spaces at both ends of a value, and nghttp2 would reset the stream.
+    text = quote(message.strip(" "), safe=_MESSAGE_SAFE, errors="replace")
     return f"grpc-status\0{number}\0grpc-message\0{text}\0".encode()

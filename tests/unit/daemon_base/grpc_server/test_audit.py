@@ -4,7 +4,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from unittest.mock import Mock
 
 import grpc.aio
@@ -15,11 +15,14 @@ from prism.node.v1.node_group_pb2 import UpdateNodeGroupRequest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
-from prism_contract.errors import NotFoundError, PermissionDeniedError
+from prism_contract.errors import NotFoundError, PermissionDeniedError, UnauthenticatedError
+from prism_contract.limits import REQUEST_BYTES_MAX
 from prism_contract.rpc import channels
 from prism_daemon_base import audit, caller, tokens
 from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.caller import Caller, Role
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_guard import end_call
 from tests.rigs.rpc_servers import failure, serving
 from tests.rigs.waiting import until
 
@@ -51,6 +54,13 @@ class Servicer(sandbox_pb2_grpc.SandboxServiceServicer):
     ) -> AsyncIterator[pb.ExecResponse]:
         async for _ in request_iterator:
             yield pb.ExecResponse(started=pb.ExecStarted(exec_id="ex-1"))
+
+    async def AttachExec(
+        self, request_iterator: AsyncIterator[pb.AttachExecRequest], context: Context
+    ) -> AsyncIterator[pb.ExecResponse]:
+        yield pb.ExecResponse()
+        end_call(cast("ServerCall", context), UnauthenticatedError("the token was revoked"))
+        await anext(request_iterator)
 
 
 async def identify(method: str, context: Context) -> Caller:
@@ -261,3 +271,22 @@ async def test_tokens_are_hidden_but_not_names_that_begin_like_them(
         await server.stub.RemoveFile(request, timeout=30)
     (line,) = await server.lines(1)
     assert line["target"] == {"path": written}
+
+
+async def test_a_refusal_is_recorded_although_its_request_is_too_large(server: Server) -> None:
+    request = pb.GetSandboxRequest(sandbox="x" * REQUEST_BYTES_MAX)
+    metadata = ((caller.PROJECT, "locked"),)
+    error = await failure(server.stub.GetSandbox(request, timeout=30, metadata=metadata))
+    assert error.reason == PermissionDeniedError.reason
+    (line,) = await server.lines(1)
+    assert line["result"] == "PERMISSION_DENIED"
+
+
+async def test_a_stream_that_the_server_ends_is_recorded_with_its_status_despite_a_flood(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_daemon_base.audit._REFUSALS_PER_S", 0)
+    call = server.stub.AttachExec(timeout=30)
+    await call.read()
+    await failure(call.read())
+    assert [line["result"] for line in await server.lines(2)] == ["STARTED", "UNAUTHENTICATED"]

@@ -38,3 +38,18 @@ async def test_work_is_late_at_its_deadline_but_not_if_others_cancel_it() -> Non
         task.cancel()
     assert task.cancelled()
     deadlines.close()
+
+
+async def test_late_work_that_raises_its_own_error_leaves_the_task_uncancelled() -> None:
+    async def work() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise OSError("the cleanup has failed")
+
+    deadlines = Deadlines()
+    with pytest.raises(OSError, match="cleanup"):
+        await deadlines.run(0, work())
+    task = asyncio.current_task()
+    assert task is not None
+    assert not task.cancelling()

@@ -157,3 +157,13 @@ async def test_slow_lookup_and_a_silent_address_are_no_obstacle(
         stream.abort()
         with pytest.raises(grpc.aio.AioRpcError, match="the connection was lost"):
             await stream.read()
+
+
+async def test_an_error_arrives_although_its_text_ends_with_a_space() -> None:
+    async def refuse(requests: AsyncIterator[bytes], context: Context) -> None:
+        raise WrongStateError("cannot read: ", reason="GIVEN_UP")
+
+    async with serving(add_functions, {"stream_stream": [refuse]}) as server:
+        stream = await open_stream(str(server.address), "/test.Test/refuse", MIB)
+        error = await failure(stream.read())
+    assert error.reason == "GIVEN_UP"
