@@ -97,6 +97,16 @@ def read_members(
         # `tarfile` takes a damaged header for the end of the archive.
         if any(content.last_read):
             raise ValueError("a header is damaged")
+        _verify_checksum(content)
+
+
+def _verify_checksum(content: _Content) -> None:
+    """Read the padding after the archive, because gzip checks the data only at its very end."""
+    try:
+        content.seek(content.tell() + CHUNK_BYTES_MAX)
+    except ValueError as error:
+        if str(error).startswith("CRC check failed"):  # other data after an archive does no harm
+            raise
 
 
 def check_archive(file: IO[bytes], size_bytes_max: int) -> None:

@@ -30,6 +30,8 @@ _LINKED_BYTES_MAX: Final = 16 * MIB
 _WAITING_BYTES_MAX: Final = 16 * MIB
 #: Estimated memory of a waiting name, besides its bytes.
 _NAME_OVERHEAD_BYTES: Final = 48
+#: NAME_MAX of Linux, and a slash. The path of a directory must leave this room for its files.
+_NAME_BYTES_MAX: Final = 256
 
 
 class Packer(PartBuilder):
@@ -121,7 +123,7 @@ class Packer(PartBuilder):
                 self._waiting_bytes -= len(name) + _NAME_OVERHEAD_BYTES
                 path = b"/".join([*walk.names, name])
                 try:
-                    if len(path) > PATH_BYTES_MAX:
+                    if len(self._in_archive(path)) + _NAME_BYTES_MAX > PATH_BYTES_MAX:
                         raise OSError(errno.ENAMETOOLONG, "")
                     status = walk.enter(name)
                 except (OSError, PrismError) as error:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive.problems import Problem, reason
 
@@ -90,6 +90,8 @@ class PartBuilder:
                     yield from self._flush()
 
     def _fail(self, path: bytes, error: OSError | PrismError) -> None:
+        if isinstance(error, SandboxGoneError):  # no other file can be read either
+            raise error
         message = error.message if isinstance(error, PrismError) else reason(error)
         self._add_problem(Problem(path, message, isinstance(error, PrismError)))
 

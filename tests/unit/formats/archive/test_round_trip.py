@@ -1,14 +1,21 @@
 """Copies are like the original, and tar understands the archives."""
 
+import gzip
+import io
 import os
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from prism_contract.errors import SandboxGoneError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_formats.archive.members import check_archive
 from prism_formats.archive.pack import Packer
+from prism_formats.archive.reader import PATH_BYTES_MAX
+from prism_formats.archive.system import redirected
 from prism_formats.archive.unpack import Owners, Unpacker
 from tests.rigs.file_trees import copy, opened, pack, shape, unpack, unpack_portably
 
@@ -169,3 +176,33 @@ def test_a_file_that_becomes_shorter_is_reported_and_not_kept(tmp_path: Path) ->
         unpacker.close()
     assert unpacker.is_complete
     assert os.listdir(tmp_path / "copy") == []
+
+
+def test_a_copy_fails_if_its_virtual_machine_ends_between_two_directories(tmp_path: Path) -> None:
+    def open_root_only(path: str | bytes, flags: int, dir_fd: int | None = None) -> int:
+        if dir_fd is not None:
+            raise SandboxGoneError("the sandbox ended")
+        return os.open(path, flags)
+
+    (tmp_path / "directory").mkdir()
+    guest = Mock(wraps=os, open=open_root_only)
+    with opened(tmp_path) as root, redirected(guest), pytest.raises(SandboxGoneError):
+        list(Packer(root, b".").parts())
+
+
+def test_a_path_that_is_too_long_does_not_spoil_the_archive(tmp_path: Path) -> None:
+    (tmp_path / "tree" / "deep").mkdir(parents=True)
+    (tmp_path / "tree" / "deep" / ("f" * 255)).touch()
+    (tmp_path / "tree" / "file").touch()
+    with opened(tmp_path / "tree") as root:
+        parts = list(Packer(root, b"n" * (PATH_BYTES_MAX - 256)).parts())
+    assert unpack(tmp_path, [part.data for part in parts], b"copy").files == 1
+    assert [problem.path for part in parts for problem in part.problems] == [b"deep"]
+
+
+def test_damaged_data_in_a_gzip_archive_is_noticed(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"original")
+    data = gzip.compress(b"".join(part.data for part in pack(tmp_path / "file")), compresslevel=0)
+    check_archive(io.BytesIO(data + b"a signature"), MIB)
+    with pytest.raises(ValueError, match="CRC"):
+        check_archive(io.BytesIO(data.replace(b"original", b"replaced")), MIB)
