@@ -86,9 +86,10 @@ def _rechunk(parts: Iterator[bytes]) -> Generator[bytes, None, None]:
 def _read_layer(store: ImageStore, layer: Layer, image: Image) -> Iterator[bytes]:
     """Yield the archive of a layer, exactly as it was stored."""
     digest = hashlib.sha256()
-    for data in store.fetcher.read_content(store.fetcher.open(layer.blob)):
-        digest.update(data)
-        yield data
+    with storing(image.reference):  # a push would blame an OSError on the registry
+        for data in store.fetcher.read_content(store.fetcher.open(layer.blob)):
+            digest.update(data)
+            yield data
     if f"sha256:{digest.hexdigest()}" != layer.digest:
         raise damaged_image_error(OwnedName("", image.reference), "a layer has another digest")
 

@@ -4,6 +4,7 @@ Users choose registries, and registries name further servers: for logins, blobs 
 """
 
 import contextlib
+import errno
 import os
 import re
 import socket
@@ -26,9 +27,11 @@ from prism_contract.egress import Address, allowed_networks, is_public, parse_ci
 _CONNECT_TIMEOUT_S: Final = 10.0
 #: Connect timeout if more addresses remain to try: a node can have an IPv6 address but no route.
 _FALLBACK_TIMEOUT_S: Final = 1.0
+#: The errors of a node that cannot use an address at all, such as one without IPv6.
+_NO_ROUTE: Final = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 #: Further addresses of a host name are ignored. A hostile name can have thousands.
 _CHECKED_MAX: Final = 64
-#: Connection attempts for one host name. They block a thread that cannot be interrupted.
+#: Addresses to try for one host name. The attempts block a thread that cannot be interrupted.
 _TRIED_MAX: Final = 8
 _HOST: Final = re.compile(r"[0-9a-z._:-]{1,253}")
 #: From <linux/rtnetlink.h> and <linux/netlink.h>.
@@ -152,7 +155,13 @@ class Connector:
         for address in others:
             with contextlib.suppress(OSError):
                 return socket.create_connection((address, port), _FALLBACK_TIMEOUT_S)
-        return socket.create_connection((last, port), _CONNECT_TIMEOUT_S)
+        try:
+            return socket.create_connection((last, port), _CONNECT_TIMEOUT_S)
+        except OSError as error:
+            if not others or error.errno not in _NO_ROUTE:
+                raise
+        # No address has had the full timeout yet. The system sorts those with a route first.
+        return socket.create_connection((others[0], port), _CONNECT_TIMEOUT_S)
 
 
 def is_own_address(address: Address) -> bool:

@@ -70,13 +70,15 @@ def open_tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> s
         OSError: The proxy cannot be reached, or refuses.
     """
     connection = HTTPConnection(proxy.hostname or "", proxy.port or HTTP_PORT, timeout=timeout_s)
-    connection.set_tunnel(host, port, _login_headers(proxy))
+    connection.set_tunnel(f"[{host}]" if ":" in host else host, port, _login_headers(proxy))
     try:
         connection.connect()
     except (OSError, HTTPException) as error:
         connection.close()
         if isinstance(error, OSError) and error.errno:
             raise
+        if isinstance(error, TimeoutError):
+            raise TimeoutError(0, "the node's HTTP proxy does not respond") from None
         raise ConnectionRefusedError(0, "the node's HTTP proxy refuses the connection") from None
     opened: socket.socket = connection.sock
     return opened

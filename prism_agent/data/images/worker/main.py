@@ -30,6 +30,8 @@ STREAM_CPU_S: Final = 3600
 LAYER_MEMORY_BYTES: Final = 1024 * MIB
 #: A worker can write this much to a file: enough for an error.
 _FILE_BYTES_MAX: Final = 64 * 1024
+#: A message can quote the input. The agent reads 4 KiB of JSON, up to 12 bytes for a character.
+_MESSAGE_CHARACTERS_MAX: Final = 320
 #: It can open no file and no connection.
 RIGHTS: Final = Rights(calls.STATUS)
 
@@ -73,6 +75,7 @@ def _run(name: str) -> str:
         problem = {"message": f"it needs more than {memory_bytes >> 20} MiB of memory"}
     else:
         return SUCCESS
+    problem["message"] = problem["message"][:_MESSAGE_CHARACTERS_MAX]
     return json.dumps(problem)
 
 

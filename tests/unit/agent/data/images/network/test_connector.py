@@ -1,16 +1,18 @@
 """Connections to registries go to the address that was checked, or through the operator's proxy."""
 
+import errno
 import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
 from prism_agent.data.images.errors import ImageDeniedError
 from prism_agent.data.images.network.connector import Connector
-from prism_agent.data.images.network.operator_proxy import find_proxy
+from prism_agent.data.images.network.operator_proxy import find_proxy, open_tunnel
 from prism_agent.data.images.registries import Registries, RegistrySettings
 
 
@@ -130,3 +132,28 @@ def test_no_proxy_has_the_same_meaning_as_in_other_programs(
     if found:
         assert found.hostname == "proxy.example.com"
         assert found.port == 3128
+
+
+def test_a_slow_server_is_reached_although_its_last_address_has_no_route(
+    server: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect(target: tuple[str, int], timeout_s: float) -> socket.socket:
+        if ":" in target[0]:
+            raise OSError(errno.ENETUNREACH, "Network is unreachable")
+        if timeout_s < 2:
+            raise TimeoutError
+        return server
+
+    found = [(0, 0, 0, "", (each, 443)) for each in ("8.8.8.8", "2001:4860::8")]
+    monkeypatch.setenv("NO_PROXY", "*")
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    monkeypatch.setattr(socket, "create_connection", connect)
+    assert connector().connect("registry.test", 443, plain_http=False) is server
+
+
+def test_a_silent_proxy_is_asked_for_an_ipv6_address_in_brackets(server: socket.socket) -> None:
+    proxy = urlsplit(f"http://127.0.0.1:{server.getsockname()[1]}")
+    with pytest.raises(OSError, match="does not respond"):
+        open_tunnel(proxy, "2001:db8::1", 443, 0.05)
+    with server.accept()[0] as client:
+        assert client.recv(100).startswith(b"CONNECT [2001:db8::1]:443 ")
