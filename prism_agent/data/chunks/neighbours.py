@@ -126,9 +126,10 @@ class NodeSource:
             count = len(remaining)
             try:
                 for each in self._call(image_pb2.ReadChunksRequest(blob=blob.id, chunks=remaining)):
+                    data = decompress(each.data, CHUNK_BYTES)
                     if remaining.pop(each.chunk, False) is not None:
                         raise SourceError("it sends wrong data")
-                    yield each.chunk, decompress(each.data, CHUNK_BYTES), len(each.data)
+                    yield each.chunk, data, len(each.data)
                 return
             except SourceError:
                 # Retry as long as each attempt makes progress: the network may just be slow.

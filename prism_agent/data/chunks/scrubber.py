@@ -80,6 +80,8 @@ class Scrubber:
     def _find_damaged(self, blob_ids: set[str]) -> set[str]:
         known = self._intact_ns
         self._intact_ns = {}
+        # The scrub removes entries of `_intact_ns` meanwhile, so the result has its own set.
+        damaged = set(blob_ids)
         for blob_id in blob_ids:
             with contextlib.suppress(OSError, ValueError):
                 changed_ns = os.stat(path := f"{self._blobs}/{blob_id}").st_mtime_ns
@@ -87,7 +89,8 @@ class Scrubber:
                     # Timestamps are coarse, so the next change could keep a very recent one.
                     is_recent = abs(time.time() - changed_ns / 1e9) < 1
                     self._intact_ns[blob_id] = -1 if is_recent else changed_ns
-        return blob_ids - self._intact_ns.keys()
+                    damaged.remove(blob_id)
+        return damaged
 
     async def _keep_repairing(self) -> None:
         while True:

@@ -76,6 +76,9 @@ _READS_MAX: Final = _SLOTS // 2
 #: Maximum number of reads that wait for chunks. One blob may have only as many waiting reads as
 #: there is free capacity left. So a blob with slow sources cannot block the reads of other blobs.
 _WAITING_MAX: Final = _READS_MAX * 3 // 4
+#: More than the extents that `Index.check` allows in one read. A hostile index can have a chunk for
+#: each byte, and such a read would take longer than the watchdog waits.
+_CHUNKS_PER_READ_MAX: Final = 16_384
 #: Enough for a header with a name of 64 characters. The first slot holds the heartbeat timestamp.
 _SLOT_BYTES: Final = 128
 
@@ -298,7 +301,10 @@ class _Server:
         view = memoryview(data)
         # Many small files share a chunk, which is read only once.
         parts = blob.index.on_device(start, len(data))
-        for number, chunk_parts in itertools.groupby(parts, operator.itemgetter(1)):
+        groups = itertools.groupby(parts, operator.itemgetter(1))
+        for count, (number, chunk_parts) in enumerate(groups):
+            if count == _CHUNKS_PER_READ_MAX:
+                raise ValueError("the index has too many small chunks")
             opened.record_read(number)
             if (chunk := blob.read(number)) is None:
                 missing.append((blob.id.encode(), number))

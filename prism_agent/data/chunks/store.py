@@ -384,6 +384,8 @@ class IndexBuilder:
             ValueError: Other nodes would refuse the index.
         """
         data = Index.encode(self._ends, bytes(self._digests), content_bytes, device_bytes, extents)
+        if len(data) > INDEX_BYTES_MAX:
+            raise ValueError("the index is too large")
         Index(data).check()
         self._put(INDEX, data)
         self.size_bytes += len(data)

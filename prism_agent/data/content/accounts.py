@@ -175,8 +175,9 @@ class Accounts:
     def _total(self, charges: Collection[Charge]) -> int:
         """Return an upper bound for the space of some data when all of it is here."""
         parts = {PART_OF + each.key for each in charges}
-        sizes = {each.key: each.size_bytes for each in charges if each.key not in parts}
-        stored_bytes = sum({it.key: it.size_bytes for it in charges if it.is_stored}.values())
+        counted = [each for each in charges if each.key not in parts]
+        sizes = {each.key: each.size_bytes for each in counted}
+        stored_bytes = sum({it.key: it.size_bytes for it in counted if it.is_stored}.values())
         # Different blobs can share chunks too, such as the versions of a data set.
         return sum(sizes.values()) - max(0, stored_bytes - self._chunks.used_bytes)
 

@@ -114,3 +114,11 @@ def test_fifos_in_a_blob_block_no_thread_of_the_server(
     file = int.from_bytes(kernel.recv(4096)[16:24], "little")
     kernel.send(struct.pack("<IIQQ16xQQI", 60, _READ, file, file, 0, 0, 1))
     assert kernel.recv(4096) == struct.pack("<IiQ", 16, -errno.EIO, file)
+
+
+def test_a_read_of_very_many_small_chunks_fails(kernel: socket.socket, tmp_path: Path) -> None:
+    blob = add_blob(ChunkStore(tmp_path), b"a", 16_385)
+    kernel.send(struct.pack("<IIQQ16x", 40 + len(blob.id), _LOOKUP, 1, 1) + blob.id.encode())
+    file = int.from_bytes(kernel.recv(4096)[16:24], "little")
+    kernel.send(struct.pack("<IIQQ16xQQI", 60, _READ, file, file, 0, 0, blob.index.count))
+    assert kernel.recv(4096) == struct.pack("<IiQ", 16, -errno.EIO, file)
