@@ -15,6 +15,13 @@ _ZEROS: Final = bytes(CHUNK_BYTES_MAX)
 #: The mode for files without any permission bits. To the API, 0 means the default mode, which lets
 #: everybody read.
 MODE_MIN: Final = 0o400
+#: -1 in 32 bits. As for chown(2), sshfs sends it for a user or a group that stays the same.
+SAME_ID: Final = 2**32 - 1
+
+
+def format_owner(user: int, group: int) -> str:
+    """Return the argument of the program chown."""
+    return ("" if user == SAME_ID else str(user)) + ("" if group == SAME_ID else f":{group}")
 
 
 class FileWriter:
@@ -51,6 +58,8 @@ class FileWriter:
         #: Why a write has failed. Clients send more data before they see the error.
         self._failure: str | None = None
         self._old_size = old_size
+        #: The size that the client has set. The zeros are added last, so it can still write there.
+        self._set_size = 0
         self._buffer = bytearray()
         self._sent = 0
         self._stream: RequestStream | None = None
@@ -63,7 +72,7 @@ class FileWriter:
     @property
     def size(self) -> int:
         """Size of the file if it is closed now."""
-        return max(self.position, self._old_size)
+        return max(self.position, self._old_size, self._set_size)
 
     async def write(self, offset: int, data: bytes) -> None:
         """Write data at an offset, which must not be before the end of the last data.
@@ -93,9 +102,7 @@ class FileWriter:
         if size < self.position:
             raise asyncssh.SFTPOpUnsupported(f"{self.path}: written data cannot be cut off")
         self._old_size = min(self._old_size, size)
-        if size > self.size and not self._is_aborted:
-            with self._remember_failure():
-                await self._fill(size)
+        self._set_size = size
 
     async def close(self) -> None:
         """Complete the file, which replaces an existing one. A later write opens it again."""
@@ -113,7 +120,7 @@ class FileWriter:
         self._stream = None
         if self.owner is not None and self.owner != (info.user_id, info.group_id):
             try:
-                await self._calls.run("chown", "{}:{}".format(*self.owner), self.path)
+                await self._calls.run("chown", format_owner(*self.owner), self.path)
             except asyncssh.SFTPError:
                 if self.has_new_owner:
                     raise

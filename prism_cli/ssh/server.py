@@ -19,6 +19,8 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.reverse_forwarding import ReverseForwarder
+from prism_client.aio.waking import ensure_running
+from prism_client.aio.watching import get_latest
 from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 
@@ -73,6 +75,9 @@ class SandboxServer(asyncssh.SSHServer):
         stack = contextlib.AsyncExitStack()
         listener = ReverseListener()
         try:
+            # ssh asks for this before it opens the session that would wake the sandbox.
+            latest = await get_latest(self._connection, self._sandbox)
+            await ensure_running(self._connection, latest)
             await stack.enter_async_context(
                 ReverseForwarder(
                     self._connection, self._sandbox, listen_port, target, print_message
@@ -101,7 +106,8 @@ async def serve(config: ClientConfig, name: str) -> None:
         name: Id or exact name of the sandbox.
 
     Raises:
-        PrismError: There is no such sandbox, or the cluster does not answer.
+        PrismError: There is no such sandbox, the cluster does not answer, or the host key or the
+            standard streams cannot be used.
     """
     connection = Connection(config)
     _, sandbox = await find_sandbox(connection, name)
@@ -113,9 +119,10 @@ async def serve(config: ClientConfig, name: str) -> None:
         # decides how to handle Ctrl-C, and closes its pipe if it exits.
         if signal.getsignal(number) is not signal.SIG_IGN:  # so that nohup works
             loop.add_signal_handler(number, streams.close if number != signal.SIGINT else _ignore)
+    failure: PrismError | None = None
     async with asyncio.TaskGroup() as group:
         server = SandboxServer(connection, sandbox, group)
-        with contextlib.suppress(asyncssh.Error, OSError):  # the client tells its user
+        try:
             client = await asyncssh.connect_reverse(
                 "ssh",
                 tunnel=streams,
@@ -127,7 +134,13 @@ async def serve(config: ClientConfig, name: str) -> None:
                 compression_algs=None,
             )
             await client.wait_closed()
+        except (asyncssh.Error, OSError):
+            pass  # the client tells its user
+        except PrismError as error:
+            failure = error  # the task group would wrap it in an exception group
     await connection.close()
+    if failure is not None:
+        raise failure
 
 
 def _ignore() -> None:

@@ -35,6 +35,8 @@ done 2>/dev/null </etc/passwd
 """
 #: The commands that git and rsync run on a server. Their output is a binary protocol.
 _TRANSFER: Final = re.compile(r"git-(upload-pack|receive-pack|upload-archive) |rsync --server ")
+#: The command that `scp -O` runs on a server. A user's own scp command has neither option.
+_SCP_SERVER: Final = re.compile(r"scp(?: +-[a-z]+)* +-[tf] ")
 #: The most of the client's input that is passed to the command at a time.
 _READ_BYTES: Final = 256 * 1024
 #: Amount of output that is buffered for the client while more output is received.
@@ -77,6 +79,8 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         self._user = user
         self._group = group
         self._signals: deque[int] = deque(maxlen=_SIGNALS_MAX)
+        #: Rows and columns of the command's terminal; None if it has no terminal.
+        self._terminal: tuple[int, int] | None = None
         #: Set when there is a signal or a new window size to send.
         self._changed = asyncio.Event()
         #: Set when the client has closed the session.
@@ -86,9 +90,12 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     def exec_requested(self, command: str) -> bool:
         """Accept a command. `scp -t` and `-f` of old clients need no program in the sandbox."""
-        words = command.split()
-        self._allow_scp = words[:1] == ["scp"] and not {"-t", "-f"}.isdisjoint(words)
+        self._allow_scp = _SCP_SERVER.match(command) is not None
         return True
+
+    def subsystem_requested(self, subsystem: str) -> bool:
+        """Accept only SFTP. The base class would start a shell for any other subsystem."""
+        return subsystem == "sftp"
 
     def signal_received(self, signal: str) -> None:
         """Send a signal to the command, without waiting for queued input."""
@@ -165,16 +172,15 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             for name, value in self.channel.get_environment().items()
             if name != "LANG" and not name.startswith("LC_")
         }
-        terminal = None
         if self.term_type is not None:
             env["TERM"] = self.term_type or "dumb"
-            terminal = self._size()
+            self._terminal = self._size()
         return await self._sandbox.start_exec(
             argv,
             env=env,
             user=self._user,
             stdin=True,
-            terminal=terminal,
+            terminal=self._terminal,
             listed_argv=["sh", "-c", self.command] if self.command else ["ssh"],
             omit_from_logs=bool(_TRANSFER.match(self.command or "")),
         )
@@ -227,14 +233,13 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     async def _send_changes(self, process: AsyncExec) -> None:
         """Send signals and new window sizes."""
-        size = self._size()
         while True:
             await self._changed.wait()
             self._changed.clear()
             with contextlib.suppress(PrismError):
-                if self.term_type is not None and self._size() != size:
-                    size = self._size()
-                    await process.resize(*size)
+                if self._terminal is not None and self._size() != self._terminal:
+                    self._terminal = self._size()
+                    await process.resize(*self._terminal)
                 while self._signals:
                     await process.kill(self._signals.popleft())
 

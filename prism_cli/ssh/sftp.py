@@ -12,7 +12,7 @@ import asyncssh
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.file_calls import FileCalls, find_home, find_user, set_extensions
-from prism_cli.ssh.open_files import MODE_MIN, FileReader, FileWriter
+from prism_cli.ssh.open_files import MODE_MIN, SAME_ID, FileReader, FileWriter, format_owner
 from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_contract.errors import SandboxRestoredError
@@ -170,7 +170,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         if attrs.size is not None:
             await run("truncate", "-s", str(attrs.size), path)
         if attrs.uid is not None and attrs.gid is not None:
-            await run("chown", f"{attrs.uid}:{attrs.gid}", path)
+            await run("chown", format_owner(attrs.uid, attrs.gid), path)
         if attrs.permissions is not None:
             await run("chmod", f"{stat.S_IMODE(attrs.permissions):o}", path)
         if attrs.mtime is not None:
@@ -184,7 +184,11 @@ class SandboxFiles(asyncssh.SFTPServer):
         if attrs.size is not None:
             await file_obj.truncate(attrs.size)
         if attrs.uid is not None and attrs.gid is not None:
-            file_obj.owner = (attrs.uid, attrs.gid)
+            user, group = file_obj.owner or (SAME_ID, SAME_ID)
+            file_obj.owner = (
+                user if attrs.uid == SAME_ID else attrs.uid,
+                group if attrs.gid == SAME_ID else attrs.gid,
+            )
             file_obj.has_new_owner = True
         if attrs.permissions is not None:
             file_obj.mode = attrs.permissions & 0o777

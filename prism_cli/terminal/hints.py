@@ -189,16 +189,17 @@ def find_hint(error: PrismError, code: str) -> str:
         return ""
     if error.reason in _HINT_OF_REASON:
         return _HINT_OF_REASON[error.reason]
+    sandbox = _as_given(error.metadata.get("sandbox", "NAME"))
     if error.reason == SandboxRestoredError.reason:
-        return f"see the steps: prismctl history {error.metadata['sandbox']}"
+        return f"see the steps: prismctl history {sandbox}"
     if error.reason == "WAIT_TIMEOUT":
-        return f"see its progress: prismctl sandbox info {error.metadata['sandbox']}"
+        return f"see its progress: prismctl sandbox info {sandbox}"
     if error.metadata.get("missing") == "network":
         return "if the command needs one, add --allow-dns HOST:443"
     state = error.metadata.get("state", "")
     # If the sandbox could not start, another start would not help.
     if state in _COMMAND_OF_STATE and error.metadata.get("during") != "start":
-        return hint_of_state(state, error.metadata["sandbox"])
+        return hint_of_state(state, sandbox)
     if error.cause:
         return ""  # the message says what helps
     noun = "snapshot" if error.reason == "SNAPSHOT_NOT_FOUND" else error.metadata.get("resource")
@@ -209,6 +210,7 @@ def find_hint(error: PrismError, code: str) -> str:
     if code == "ALREADY_EXISTS" and noun in _LIST_COMMANDS:
         if not (name := error.metadata.get("name")):
             return "choose another name"
+        name = _as_given(name) if noun == "sandbox" else name
         command = f"{_LIST_COMMANDS[noun].removesuffix('ls')}rm {shlex.quote(name)}"
         return f"choose another name, or remove the old one: {command}"
     if error.reason == "UNIMPLEMENTED":
@@ -220,6 +222,14 @@ def find_hint(error: PrismError, code: str) -> str:
     if error.retry_after_s is not None:
         return f"try again in {max(error.retry_after_s, 0.1):.1f} s"
     return ""
+
+
+def _as_given(sandbox: str) -> str:
+    """Return a name as REGION/NAME if the command line has it so. NAME alone is another sandbox."""
+    context = click.get_current_context(silent=True)
+    given = {} if context is None else context.params
+    texts = (given.get("name"), given.get("name_option"), *(given.get("names") or ()))
+    return next((it for it in map(str, texts) if it.endswith(f"/{sandbox}")), sandbox)
 
 
 def hint_of_state(state: str, sandbox: str) -> str:

@@ -311,3 +311,9 @@ def test_an_error_keeps_the_name_of_a_file_that_is_also_the_name_of_a_field(
     fake.put("web")
     monkeypatch.chdir(tmp_path)
     assert b"data: No such file" in inline("cp", "data", "web:/x", status=1).stderr
+
+
+def test_a_hint_to_remove_a_sandbox_keeps_its_region(inline: Run, fake: FakePrism) -> None:
+    metadata = {"resource": "sandbox", "name": "web"}
+    fake.fail("CreateSandbox", errors.AlreadyExistsError("x", metadata=metadata))
+    assert line_of(inline("create", "west/web", status=1)).endswith("prismctl rm west/web")

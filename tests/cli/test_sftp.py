@@ -434,3 +434,24 @@ async def test_a_resumed_upload_does_not_continue_after_a_lost_write() -> None:
         with pytest.raises(asyncssh.SFTPFailure, match="away"):
             await call
     assert not calls.is_finished
+
+
+async def test_a_client_can_set_the_size_before_it_writes() -> None:
+    calls = Calls()
+    file = writer(calls)
+    await file.truncate(5)
+    await file.write(0, b"new")
+    await file.close()
+    assert calls.written == b"new\0\0"
+
+
+async def test_a_client_can_change_only_the_user_or_only_the_group() -> None:
+    calls = Calls(b"old")
+    server = files(calls)
+    only_group = asyncssh.SFTPAttrs(uid=2**32 - 1, gid=9)
+    await server.setstat(b"/file", asyncssh.SFTPAttrs(uid=8, gid=2**32 - 1))
+    await server.setstat(b"/file", only_group)
+    file = await server.open(b"/file", _CREATE, asyncssh.SFTPAttrs())
+    await server.fsetstat(file, only_group)
+    await server.close(file)
+    assert [argv[1] for argv in calls.programs] == ["8", ":9", "7:9"]

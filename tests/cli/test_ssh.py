@@ -126,3 +126,33 @@ async def test_a_connection_under_nohup_ignores_sighup(monkeypatch: pytest.Monke
 def test_setup_writes_a_long_timeout_without_an_exponent(inline: Run, home: Path) -> None:
     inline("--request-timeout", "30d", "ssh", "setup")
     assert "--request-timeout=2592000 " in next(home.rglob("ssh/config")).read_text()
+
+
+async def test_an_error_of_the_proxy_is_not_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(server, "Connection", lambda _: AsyncMock())
+        patch.setattr(server, "find_sandbox", AsyncMock(return_value=(None, pb.Sandbox())))
+        patch.setattr(server, "load_host_key", Mock(side_effect=InvalidArgumentError("damaged")))
+        patch.setattr(asyncio.get_running_loop(), "add_signal_handler", Mock())
+        with pytest.raises(InvalidArgumentError):
+            await server.serve(Mock(), "web")
+
+
+async def test_a_reverse_forward_wakes_the_sandbox_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    wake = AsyncMock()
+
+    def listen(*_: object) -> AsyncMock:
+        wake.assert_awaited_once()
+        return AsyncMock()
+
+    monkeypatch.setattr(server, "ensure_running", wake)
+    monkeypatch.setattr(server, "ReverseForwarder", listen)
+    ssh = server.SandboxServer(AsyncMock(), pb.Sandbox(), Mock())
+    ssh.connection_made(Mock())
+    assert await ssh.server_requested("localhost", 80)
+
+
+async def test_sftp_is_the_only_subsystem() -> None:
+    session = CommandSession(Mock(), pb.Sandbox(), "", Mock(), Mock())
+    assert session.subsystem_requested("sftp")
+    assert not session.subsystem_requested("netconf")
