@@ -292,7 +292,8 @@ def _repair(path: Path) -> None:
         # -j: a copy of the superblock could name a device of the node as its external journal.
         _run("e2fsck", "-f", "-y", "-j", os.devnull, str(path), accepted=_E2FSCK_SUCCESS_CODES)
     except OSError as error:
-        text = f"the sandbox's disk is damaged: {error.strerror}"
+        what = "the sandbox's disk" if path.name == DISK else "the disk of a volume"
+        text = f"{what} is damaged: {error.strerror}"
         raise OSError(error.errno, text) from None
 
 

@@ -2,7 +2,9 @@
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -11,6 +13,10 @@ from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError
 from prism_agent.linux import loop_device
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
+from prism_contract.threads import run_in_thread
+
+#: A start waits for a quick copy, so such copies must not wait for the threads of slow ones.
+_quick_threads: Final = ThreadPoolExecutor(2, "quick-copy")
 
 
 class SlowCopyError(Exception):
@@ -27,8 +33,8 @@ def check_disk_limit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
     """Raise a StartError if a sandbox would have a smaller disk than the original of a snapshot."""
     if snapshot.disk_bytes > (limit_bytes := spec.limits.disk_bytes or DISK_BYTES_DEFAULT):
         raise StartError(
-            f"limits.disk_bytes: the snapshot has a disk of {snapshot.disk_bytes >> 20} MiB, but "
-            f"the limit is {limit_bytes >> 20} MiB: raise it"
+            f"limits.disk_bytes: the snapshot has a disk of {-(-snapshot.disk_bytes // MIB)} MiB, "
+            f"but the limit is {limit_bytes >> 20} MiB: raise it"
         )
 
 
@@ -45,7 +51,7 @@ def check_files_fit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
 
 
 async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec) -> None:
-    """Run `copy_for_sandbox`, but only if the copy is fast.
+    """Like `copy_for_sandbox`, but only if the copy is fast.
 
     Raises:
         SlowCopyError: The copy would be slow. The partial copy is removed.
@@ -55,7 +61,7 @@ async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec)
     def give_up() -> None:
         raise SlowCopyError
 
-    await copy_for_sandbox(source, disk, spec, give_up)
+    await run_in_thread(_copy, source, disk, spec, give_up, pool=_quick_threads)
 
 
 async def copy_for_sandbox(
@@ -71,6 +77,7 @@ async def copy_for_sandbox(
             copy ends.
 
     Raises:
+        StartError: The disk limit of the sandbox is too small.
         OSError: The copy failed, for example because the node's disk is full.
     """
     stop = threading.Event()
@@ -80,18 +87,21 @@ async def copy_for_sandbox(
             raise StartError("the start was cancelled")
         on_part()
 
-    def copy() -> None:
-        check_disk_limit(source, spec)
-        disk.parent.mkdir(mode=0o700, exist_ok=True)
-        # If the agent is killed meanwhile, an incomplete disk must not have the final name.
-        draft = disk.with_suffix(".new")
-        remove_disk(draft)
-        try:
-            if source.make_disk is not None:
-                source.make_disk(draft, spec.limits.disk_bytes or DISK_BYTES_DEFAULT, check)
-            loop_device.mark_new(draft)
-            draft.rename(disk)
-        finally:
-            remove_disk(draft)
+    await run_copy(lambda: _copy(source, disk, spec, check), stop)
 
-    await run_copy(copy, stop)
+
+def _copy(
+    source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec, on_part: Callable[[], None]
+) -> None:
+    check_disk_limit(source, spec)
+    disk.parent.mkdir(mode=0o700, exist_ok=True)
+    # If the agent is killed meanwhile, an incomplete disk must not have the final name.
+    draft = disk.with_suffix(".new")
+    remove_disk(draft)
+    try:
+        if source.make_disk is not None:
+            source.make_disk(draft, spec.limits.disk_bytes or DISK_BYTES_DEFAULT, on_part)
+        loop_device.mark_new(draft)
+        draft.rename(disk)
+    finally:
+        remove_disk(draft)

@@ -88,12 +88,19 @@ def list_archive(file: IO[bytes], reference: str) -> list[ArchivedImage]:
         raise WorkerError("its description is invalid") from None
     if not found:
         raise ImageUnusableError("image archive: it has no image")
+    has_names = all(each.name for each in found)
+    if not has_names and len(found) > 1:
+        raise InvalidArgumentError(
+            "image: the archive has several images, and not all have names: save them by their "
+            "names, or one in each archive",
+            field="image",
+        )
     if reference and len(found) > 1:
         raise InvalidArgumentError(
             f"image: leave it empty, because the archive has {len(found)} images with names",
             field="image",
         )
-    if not reference and not all(each.name for each in found):
+    if not reference and not has_names:
         raise InvalidArgumentError(
             "image: give the image a name, because the archive has none", field="image"
         )

@@ -103,12 +103,11 @@ class Credentials:
         content = self._read_file()
         try:
             for key, helper in (content.get("credHelpers") or {}).items():
-                if _registry_of(key) == registry and (login := _ask_helper(helper, key)):
+                if helper and _registry_of(key) == registry and (login := _ask_helper(helper, key)):
                     return login
             # An entry can cover a path in a registry. The longest match wins.
-            entries = {
-                _registry_of(key): each for key, each in (content.get("auths") or {}).items()
-            }
+            auths = content.get("auths") or {}
+            entries = {_registry_of(key): each for key, each in auths.items() if each}
             for key in sorted(entries, key=len, reverse=True):
                 if f"{repository}/".startswith(f"{key}/") and (login := _read_entry(entries[key])):
                     return login

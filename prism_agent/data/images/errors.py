@@ -9,7 +9,7 @@ REGISTRIES_FILE: Final = "the file of prism-agent --registries"
 
 
 class ImageError(errors.PrismError):
-    """An image cannot be used. `code` says why: IMAGE_NOT_FOUND, IMAGE_DENIED, and so on."""
+    """An image cannot be used. `reason` says why: IMAGE_NOT_FOUND, IMAGE_DENIED, and so on."""
 
     reason = "IMAGE_FAILED"
 

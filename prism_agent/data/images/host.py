@@ -231,7 +231,9 @@ def _fill(
     etc = draft / "etc"
     etc.mkdir()
     for name, path in sources.items():
-        _copy(path, etc / name)
+        # A link that was copied can lead out of the draft, or to nothing.
+        if not any((etc / each).is_symlink() for each in Path(name).parents):
+            _copy(path, etc / name)
     for name, content in generated.items():
         (etc / name).unlink(missing_ok=True)
         (etc / name).write_text(content, encoding="utf-8")

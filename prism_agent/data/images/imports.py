@@ -45,7 +45,7 @@ async def import_archive(
 
     Raises:
         InvalidArgumentError: The reference is missing or invalid, or does not fit the archive.
-        ImageError: The archive or an image in it cannot be used; `code` is the reason.
+        ImageError: The archive or an image in it cannot be used; `reason` says why.
     """
     owner, given = split_owner(reference)
     try:

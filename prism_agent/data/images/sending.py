@@ -109,7 +109,7 @@ async def push(
     Raises:
         InvalidArgumentError: A reference is invalid.
         NotFoundError: The image is not on this node.
-        ImageError: The registry does not accept the image; `code` is the reason.
+        ImageError: The registry does not accept the image; `reason` says why.
     """
     source_name = OwnedName.parse(reference)
     name = parse_image(target or str(source_name), "target" if target else "image")

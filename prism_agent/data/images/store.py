@@ -321,7 +321,7 @@ class ImageStore(Kind):
 
         Raises:
             InvalidArgumentError: The reference is invalid.
-            ImageError: The image cannot be used; `code` is the reason.
+            ImageError: The image cannot be used; `reason` says why.
         """
         name = OwnedName.parse(reference)
         self.check_usable(name)

@@ -110,3 +110,12 @@ def test_files_that_a_power_failure_has_emptied_are_built_again(
     write(build(etc) / "etc/passwd")
     monkeypatch.setattr(host, "boot_id", lambda: "next")
     assert (build(etc) / "etc/passwd").read_text()
+
+
+def test_packaged_file_below_a_copied_link_is_left_out(etc: Path) -> None:
+    write(etc.parent / "usr/available/a.conf")
+    (etc / "fonts").mkdir()
+    (etc / "fonts/available").symlink_to("../../usr/available")
+    empty = "d41d8cd98f00b204e9800998ecf8427e"
+    write(etc.parent / "dpkg/status", f" {etc}/fonts/available/a.conf {empty} obsolete")
+    assert (build(etc) / "etc/fonts/available").is_symlink()
