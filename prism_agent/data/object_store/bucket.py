@@ -63,7 +63,8 @@ def parse_location(text: str, flag: str) -> Location:
     with contextlib.suppress(ValueError):
         url = urllib.parse.urlsplit(text.rstrip("/"))
         found = Location(url.netloc + url.path)
-        if url.scheme in ("http", "https") and url.hostname and url.username is None:
+        has_server = url.hostname and url.port != 0  # an invalid port raises a ValueError
+        if url.scheme in ("http", "https") and has_server and url.username is None:
             found = Location(url.path[1:], f"{url.scheme}://{url.netloc}")
         has_more = url.query or url.fragment
         if (url.scheme == "s3" or found.endpoint) and _NAME.fullmatch(found.name) and not has_more:

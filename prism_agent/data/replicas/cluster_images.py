@@ -206,7 +206,11 @@ class ClusterImages:
                 raise
             note = "; ".join(filter(None, map(error.metadata.get, ("similar", "regions"))))
             if failure is not None and note:
-                raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
+                raise type(failure)(
+                    f"{failure.message}; {note}",
+                    reason=failure.reason,
+                    retry_after_s=failure.retry_after_s,
+                ) from None
             if error.reason != _NOT_FOUND:
                 # For example, the cluster has no leader at the moment.
                 logger.info(

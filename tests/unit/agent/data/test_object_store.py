@@ -134,3 +134,9 @@ def test_locations() -> None:
         with pytest.raises(InvalidArgumentError, match="flag: use s3://") as raised:
             parse_location(text, "flag")
         assert "hidden" not in raised.value.message
+
+
+@pytest.mark.parametrize("port", ["abc", "0", "65536"])
+def test_a_location_with_an_invalid_port_is_refused(port: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="flag: use s3://"):
+        parse_location(f"http://h:{port}/data", "flag")
