@@ -119,6 +119,8 @@ class IgnoredFiles:
             tracked = parse_index(index) if index else set()  # `git init` writes no index
             common = posixpath.join(git, self._read(git + b"/commondir").strip())
             text = self._read(common + b"/info/exclude", _RULES_BYTES_MAX)
+        elif is_ignored:  # the index has a file or a link of this name
+            return _Directory(path, root, tracked, is_ignored=True)
         if tracked is None:
             return _Directory(path)
         own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
@@ -185,8 +187,9 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
 
 def parse_rules(text: bytes) -> Iterator[Rule]:
     """Yield the rules of a `.gitignore`."""
-    for whole in text.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n").split(b"\n"):
+    for raw in text.removeprefix(b"\xef\xbb\xbf").split(b"\n"):
         check_allowance()
+        whole = raw.removesuffix(b"\r")
         line = whole.rstrip(b" ")
         line = whole[: len(line) + (len(line) - len(line.rstrip(b"\\"))) % 2]  # an escaped space
         body = line.removeprefix(b"!").removesuffix(b"/")

@@ -61,6 +61,8 @@ class ImageFiles:
         top = None
         merged = list[Layer]()
         for layer in directory.layers:
+            if directory.path and isinstance(layer, Path):
+                os.close(self._open_permitted(layer, directory.path, os.O_PATH, stat.S_IXOTH))
             try:
                 found = self._open(layer, path, os.O_PATH | os.O_NOFOLLOW)
             except FileNotFoundError:
@@ -101,16 +103,25 @@ class ImageFiles:
     @contextlib.contextmanager
     def open(self, place: Place) -> Iterator[int]:
         """Return a descriptor with which to read a regular file or a directory."""
-        opened = self._open(place.layers[0], place.path or b".", _READ)
+        opened = self._open_permitted(place.layers[0], place.path or b".", _READ, stat.S_IROTH)
         try:
-            # The image `host` has files of the node. No sandbox can act as some of their owners.
-            status = os.fstat(opened)
-            is_foreign = not 0 <= status.st_uid - self._uid_offset < _IDS
-            if is_foreign and isinstance(place.layers[0], Path) and not status.st_mode & 0o004:
-                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
             yield opened
         finally:
             os.close(opened)
+
+    def _open_permitted(self, layer: Layer, path: bytes, flags: int, permission: int) -> int:
+        """Open a file. If no sandbox can act as its owner, its mode must have the permission.
+
+        The image `host` has such files, because they are those of the node.
+        """
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, opened := self._open(layer, path, flags))
+            status = os.fstat(opened)
+            is_foreign = not 0 <= status.st_uid - self._uid_offset < _IDS
+            if is_foreign and isinstance(layer, Path) and not status.st_mode & permission:
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+            stack.pop_all()
+        return opened
 
     def _open(self, layer: Layer, path: bytes, flags: int) -> int:
         if (mount := self._mounts.get(layer)) is None:

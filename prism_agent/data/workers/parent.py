@@ -39,7 +39,7 @@ def make_workers(
     """Be the parent. For each task, call `prepare` here, and then `run` in a new worker."""
     add_missing_calls()
     raise_oom_score()
-    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    _close_other_descriptors()
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     agent = socket.socket(fileno=os.dup(0))
@@ -71,6 +71,10 @@ def _set_up_descriptors(descriptors: list[int]) -> None:
         socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
+    _close_other_descriptors()
+
+
+def _close_other_descriptors() -> None:
     # A Python that was built for an old Linux makes a system call for each number in the range.
     os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
 

@@ -411,3 +411,25 @@ def test_a_new_repository_without_an_index_ignores_files(tmp_path: Path, view: M
     ignored = IgnoredFiles(view(layer), b"/")
     assert b"/main.rs" not in ignored
     assert b"/target/main" in ignored
+
+
+def test_an_ignored_directory_that_replaces_a_tracked_link_is_ignored(
+    tmp_path: Path, view: Make
+) -> None:
+    repo = fill(tmp_path / "r", {b".gitignore": b"modules/\r", b"modules": "elsewhere"})
+    shell(repo, "git init -q; git add .; rm modules; mkdir modules")
+    assert b"/modules/a" in IgnoredFiles(view(repo), b"/")
+
+
+def test_a_closed_directory_of_a_user_outside_sandboxes_hides_its_files(
+    tmp_path: Path, view: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{ImageFiles.__module__}.owner_in_sandboxes", lambda _: 1 << 32)
+    layer = fill(tmp_path / "layer", {b"closed/file": b"a", b"unlisted/file": b"a"})
+    (layer / "closed").chmod(0o700)
+    (layer / "unlisted").chmod(0o711)
+    with contextlib.closing(ImageFiles()) as files:
+        found = View(files, Image("host", "", (layer,)), {}, lambda _: b"", Layout())
+        assert found.resolve(b"unlisted/file").file.size == 1
+        with pytest.raises(PermissionError):
+            found.resolve(b"closed/file")
