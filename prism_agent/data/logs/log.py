@@ -31,7 +31,7 @@ from prism_daemon_base.files import sync_directory, write_all
 _TAIL_BYTES: Final = 64 * KIB
 #: Bounds the size of a footer: a segment with this many steps is full.
 _FOOTER_ENTRIES_MAX: Final = 4096
-#: The index of a log is in memory. This is enough for 3.6 million steps.
+#: The index of a log is in memory. This is enough for 3.2 million steps.
 INDEX_BYTES_MAX: Final = 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
