@@ -114,9 +114,9 @@ def load_host_image(cache: Path) -> Image:
         directories[str(_DPKG_DIRECTORY)] = _DPKG_DIRECTORY
     if is_overlay(Path("/usr")):
         directories = _copy_directories(directories, cache)
-    listed = (path for name in _COPIED_ETC_FILES for path in _ETC.glob(name))
+    listed = [path for name in _COPIED_ETC_FILES for path in _ETC.glob(name)]
+    listed += (_ETC / name for name in find_packaged_files(_ETC, _DPKG_DIRECTORY, _UCF))
     sources = {str(path.relative_to(_ETC)): path for path in listed if _is_public(path)}
-    sources |= {name: _ETC / name for name in find_packaged_files(_ETC, _DPKG_DIRECTORY, _UCF)}
     generated = _generated_files()
     # The files are not synced, so they are valid only until the next reboot.
     layout = (directories, links, owner_in_sandboxes(0), boot_id())

@@ -221,7 +221,8 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
 
     Each file is new, and is in a directory that was created here. So no link leads outside.
     """
-    root.mkdir(mode=0o755)
+    root.mkdir()
+    root.chmod(0o755)  # regardless of the umask
     os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
     directories = {0: os.fsencode(root)}
     others = dict[int, bytes]()

@@ -172,7 +172,7 @@ def _read_settings(found: _Settings) -> ImageConfig:
         entrypoint=() if entrypoint == ("",) else entrypoint,  # as in Docker, [""] means none
         command=tuple(found.cmd or ()),
         stop_signal=found.stop_signal or "",
-        volumes=tuple(path for path in found.volumes or {} if path.startswith("/")),
+        volumes=tuple(it for it in found.volumes or {} if it.startswith("/") and "\0" not in it),
     )
 
 

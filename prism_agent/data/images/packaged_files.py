@@ -2,6 +2,9 @@
 
 Everybody can read them in the package, so they hold no secrets of the node. A file that somebody
 has changed may contain a password, even if all users of the node can read it.
+
+The files of `ucf` are an exception, because a package can generate them on the node. So callers
+must check that all users can enter their directories.
 """
 
 import hashlib

@@ -112,6 +112,10 @@ async def push(
         ImageError: The registry does not accept the image; `reason` says why.
     """
     source_name = OwnedName.parse(reference)
+    if source_name.is_digest and not target:
+        raise InvalidArgumentError(
+            f"target: the image {source_name} has no name: give one, as NAME:TAG", field="target"
+        )
     name = parse_image(target or str(source_name), "target" if target else "image")
     if name.digest:
         raise InvalidArgumentError(
@@ -145,7 +149,7 @@ async def _push(
 
     def send_layer(layer: Layer) -> Descriptor:
         packed = layer.packed if trusts_descriptors else None
-        if packed is None or not client.has_blob(packed.digest):
+        if packed is None or ".tar" not in packed.media_type or not client.has_blob(packed.digest):
             packed = client.upload(_compressed(_read_layer(store, layer, image)))
         kind = (
             packed.media_type.rpartition("tar")[2].replace(".", "+")

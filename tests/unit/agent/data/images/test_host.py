@@ -119,3 +119,15 @@ def test_packaged_file_below_a_copied_link_is_left_out(etc: Path) -> None:
     empty = "d41d8cd98f00b204e9800998ecf8427e"
     write(etc.parent / "dpkg/status", f" {etc}/fonts/available/a.conf {empty} obsolete")
     assert (build(etc) / "etc/fonts/available").is_symlink()
+
+
+def test_generated_file_of_a_package_in_a_private_directory_is_not_copied(
+    etc: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "_UCF", ucf := etc.parent / "ucf")
+    for name, mode in (("public", 0o755), ("private", 0o750)):
+        write(etc / name / "db.conf")
+        (etc / name).chmod(mode)
+    empty = "d41d8cd98f00b204e9800998ecf8427e"
+    write(ucf, f"{empty}  {etc}/public/db.conf\n{empty}  {etc}/private/db.conf\n")
+    assert [each.parent.name for each in build(etc).rglob("db.conf")] == ["public"]
