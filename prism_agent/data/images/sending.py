@@ -149,11 +149,11 @@ async def _push(
 
     def send_layer(layer: Layer) -> Descriptor:
         packed = layer.packed if trusts_descriptors else None
-        if packed is None or ".tar" not in packed.media_type or not client.has_blob(packed.digest):
+        if packed is None or not client.has_blob(packed.digest):
             packed = client.upload(_compressed(_read_layer(store, layer, image)))
         kind = (
             packed.media_type.rpartition("tar")[2].replace(".", "+")
-            if packed.media_type
+            if ".tar" in packed.media_type
             else "+gzip"
         )
         return Descriptor(packed.digest, packed.size, f"{MEDIA}.layer.v1.tar{kind}")
