@@ -191,8 +191,8 @@ static void take_status(const char *data)
     static bool has_booted;
     if (!has_booted) {
         send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0);
-        /* Peers wait until now. In a saved machine, a frame before FRAME_RESUME would let the programs
-         * run too early, and the stream could take the number of the stdin of a saved exec. */
+        /* Peers wait until now. In a saved machine, FRAME_RESUME would end an earlier stream, and
+         * that stream could take the number of the stdin of a saved exec. */
         if (peers_fd >= 0 && !watch(peers_fd, SOURCE_NEW_PEER, 0, EPOLLIN))
             perror("prism: accept connections of the private network");
     }

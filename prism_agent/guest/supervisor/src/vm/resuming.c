@@ -77,7 +77,8 @@ void hold_machine(uint64_t number)
 
 void thaw_unless_resumed(const struct frame *frame)
 {
-    if (is_held && frame->kind != FRAME_SPEC && frame->kind != FRAME_RESUME)
+    /* Not at other frames: a new bridge can send one about a saved exec before FRAME_RESUME. */
+    if (is_held && frame->kind == FRAME_CLOCK)
         freeze_programs(false);
 }
 
@@ -228,6 +229,7 @@ void resume_machine(int settings_fd, const char *seed)
         explicit_bzero(text, bytes);
     free(text);
     /* After an error, no program may run: it could get the random numbers of another machine. */
+    is_held = false;
     error = error ? error : freeze_programs(false);
     report_status(true);
     send_frame(FRAME_RESUMED, 0, &(char){(char)error}, 1);

@@ -1,8 +1,8 @@
 /* The guest's part in saving a machine, and in resuming it (docs/architecture.md).
  *
- * A machine is saved with frozen programs. The next frame shows whether the machine is the
- * original, or was resumed from the saved state. In the second case, the spec before FRAME_RESUME
- * has settings as in boot.h:
+ * A machine is saved with frozen programs. In the original, they run again at FRAME_CLOCK. In a
+ * machine that was resumed from the saved state, they run after FRAME_RESUME. The spec before that
+ * frame has settings as in boot.h:
  *
  *   sandbox=ID, hostname=NAME, resolv=TEXT, processes=N, member=ADDRESS
  *   address=ADDRESS, network6=ADDRESS   connections from there, or from these 64 bits, lead to the outside

@@ -79,7 +79,7 @@ static void hold(bool (*read_channel)(void))
     }
     awaits_hold = false;
     hold_channel(false);
-    send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0);
+    send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0); /* this also thaws the programs */
 }
 
 /* ── resuming ─────────────────────────────────────────────────────────────────────────────── */
