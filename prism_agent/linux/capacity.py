@@ -94,11 +94,10 @@ def protect_system(cgroups: Cgroups) -> None:
 def _raise_setting(name: str, wanted: int) -> int:
     """Raise a setting of the kernel if the agent may, and return its value afterwards."""
     file = Path("/proc/sys", name)
-    value = int(file.read_text(encoding="ascii"))
-    if value >= wanted or not os.access(file, os.W_OK):
-        return value
-    file.write_text(str(wanted), encoding="ascii")
-    return wanted
+    if int(file.read_text(encoding="ascii")) < wanted:
+        with contextlib.suppress(OSError):
+            file.write_text(str(wanted), encoding="ascii")
+    return int(file.read_text(encoding="ascii"))
 
 
 def shortage(data_dir: Path, cgroups: Cgroups | None) -> str | None:

@@ -11,13 +11,11 @@ import errno
 from pathlib import Path
 from typing import Final
 
-from prism_agent.linux.cgroup_mounts import CONTROLLERS, CgroupMounts
+from prism_agent.linux.cgroup_mounts import CONTROLLERS, LEAF, CgroupMounts
 
 #: The controllers without which cgroups are not used. Not "cpu": older systemd versions delegate it
 #: only if they are configured to.
 _NEEDED: Final = {"memory", "pids"}
-#: Name of the leaf cgroup for the agent's own process.
-LEAF: Final = "prism-agent"
 #: Number of rounds in which processes are moved to the leaf. A process can fork during a round; the
 #: next round then moves the child.
 _ROUNDS: Final = 20

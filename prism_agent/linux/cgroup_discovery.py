@@ -24,10 +24,10 @@ def find_on_this_machine(node_id: str) -> tuple[Cgroups | None, str | None]:
         None if no cgroups can be used. The description is None if all limits work.
     """
     mountinfo = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
-    own_cgroups = Path("/proc/self/cgroup").read_text(encoding="ascii")
+    own_cgroups = Path("/proc/self/cgroup").read_text(encoding="utf-8", errors="replace")
     first_process = ""
     with contextlib.suppress(OSError):  # a mount option of /proc can hide other users' processes
-        first_process = Path("/proc/1/cgroup").read_text(encoding="ascii")
+        first_process = Path("/proc/1/cgroup").read_text(encoding="utf-8", errors="replace")
     mounts = limit_to_container(read_mounts(mountinfo, own_cgroups), first_process)
     return find(mounts, node_id)
 

@@ -11,6 +11,8 @@ FREEZER: Final = "freezer"
 ACCOUNTING: Final = "cpuacct"
 #: This controller sets no limit. But Java detects cgroup limits only if the controller exists.
 CPUSET: Final = "cpuset"
+#: Name of the leaf cgroup for the agent's own process (see `cgroup_delegation`).
+LEAF: Final = "prism-agent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +61,11 @@ def limit_to_container(mounts: CgroupMounts, first_process: str) -> CgroupMounts
         first_process: Contents of /proc/1/cgroup. In a container, it has the cgroup of the agent.
     """
     own = mounts.own_v2
-    if mounts.v2 is None or own == "/" or _cgroup_v2(first_process) != own:
+    # An earlier agent may have moved all processes of the container to its leaf.
+    container = own.removesuffix(f"/{LEAF}").lstrip("/")
+    if mounts.v2 is None or not container or _cgroup_v2(first_process) != own:
         return mounts
-    return replace(mounts, v2=mounts.v2 / own.lstrip("/"), own_v2="/")
+    return replace(mounts, v2=mounts.v2 / container, own_v2="/")
 
 
 def _cgroup_v2(cgroups: str) -> str:

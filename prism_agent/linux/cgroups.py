@@ -100,8 +100,8 @@ class Cgroups(Protocol):
     def reserve_cpu(self, name: str, share: float) -> None:
         """Give a cgroup a part of the node's CPU time, even if all other cgroups are busy.
 
-        The kernel only knows weights, so the share is guaranteed only while at most 190 other
-        cgroups (version 2: 100) are busy.
+        The kernel only knows weights, so the share is guaranteed only while at most
+        256 * (1 - share) other cgroups are busy. With version 2, the factor is 100.
 
         Args:
             name: The cgroup.

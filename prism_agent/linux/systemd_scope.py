@@ -11,8 +11,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from prism_agent.linux.cgroup_delegation import LEAF
-from prism_agent.linux.cgroup_mounts import read_mounts
+from prism_agent.linux.cgroup_mounts import LEAF, read_mounts
 
 logger = logging.getLogger(__name__)
 

@@ -34,6 +34,15 @@ def test_container_that_sees_the_whole_machine_uses_its_own_cgroup() -> None:
     assert limit_to_container(namespace, "0::/\n") == namespace
 
 
+@pytest.mark.parametrize("container", ["", "/kubepods.slice/pod1.slice/agent.scope"])
+def test_second_agent_in_a_container_uses_the_same_root_as_the_first(container: str) -> None:
+    """The first one has moved all processes of the container to its leaf."""
+    mountinfo = "34 32 0:31 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw"
+    leaf = f"0::{container}/prism-agent\n"
+    mounts = limit_to_container(read_mounts(mountinfo, leaf), leaf)
+    assert mounts.v2 == Path(f"/sys/fs/cgroup{container}")
+
+
 def tree_v2(root: Path, controllers: str = "cpuset cpu io memory pids") -> CgroupMounts:
     """Create a fake version 2 hierarchy, with plain files in place of the kernel's."""
     for path in (root, root / "prism", root / "prism" / "node"):
