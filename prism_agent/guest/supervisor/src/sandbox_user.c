@@ -2,11 +2,20 @@
 #include "sandbox_user.h"
 
 #include <grp.h>
+#include <stdbool.h>
 #include <stdlib.h>
+#include <sys/stat.h>
+#include <sys/sysmacros.h>
 #include <unistd.h>
 
 /* Enough for the primary group, 64 groups of /etc/group, 32 of the request, and those of devices. */
 #define GROUPS_MAX 1024
+
+static bool is_null_device(int fd)
+{
+    struct stat status;
+    return fstat(fd, &status) == 0 && S_ISCHR(status.st_mode) && status.st_rdev == makedev(1, 3);
+}
 
 int become_sandbox_user(const char *user)
 {
@@ -20,10 +29,10 @@ int become_sandbox_user(const char *user)
     while (*next && count < GROUPS_MAX)
         groups[count++] = (gid_t)strtoul(next, &next, 10);
     /* Give the standard streams to the user, so that the program can open /dev/stdout and its
-     * terminal. */
+     * terminal. But not /dev/null, which all users share. */
     for (int fd = 0; fd < 3; fd++)
-        if (fchown(fd, uid, (gid_t)-1) != 0) {
-            /* For example /dev/null. It still works through its descriptor. */
+        if (!is_null_device(fd) && fchown(fd, uid, (gid_t)-1) != 0) {
+            /* The stream still works through its descriptor. */
         }
     return setgroups((size_t)count, groups) != 0 || setresgid(gid, gid, gid) != 0 ||
                    setresuid(uid, uid, uid) != 0

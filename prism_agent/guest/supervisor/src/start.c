@@ -28,8 +28,8 @@
 #include "vm/init.h"
 #include "vm/linux.h"
 
-/* Whole pages, so that release_spec() can free them. */
-#define PAGE_BYTES 4096
+/* Whole pages, so that release_spec() frees nothing else. This is the largest page size of arm64. */
+#define PAGE_BYTES (64 * 1024)
 static _Alignas(PAGE_BYTES) char spec_buffer[SPEC_BYTES_MAX + PAGE_BYTES];
 static _Alignas(PAGE_BYTES) char *spec_strings[SPEC_STRINGS_MAX + PAGE_BYTES / sizeof(char *)];
 /* The memory of a spec up to this size is kept for the next one. */
@@ -118,7 +118,8 @@ static void fail_exec(const char *what, int error)
     _exit(error == ENOENT || error == ENOTDIR ? 127 : 126);
 }
 
-/* Like execvpe(), but with the PATH of `env`. */
+/* Execute a program, which is searched in the PATH of `env`. Unlike execvpe(), this skips empty
+ * entries of the PATH, and does not pass a file of unknown format to a shell. */
 static void execute(char **argv, char **env)
 {
     const char *path = "/usr/local/bin:/usr/bin:/bin";

@@ -102,6 +102,13 @@ static bool is_overdue(const struct exec *exec)
 static int run_timers(void)
 {
     uint64_t now = now_ns(CLOCK_MONOTONIC), next = UINT64_MAX;
+    /* This comes first, because is_overdue() can start execs that have timers of their own. */
+    for (struct exec *exec = execs; exec < execs + EXECS_MAX; exec++)
+        if (exec->used && is_overdue(exec)) {
+            exec->deadline_ns = 0;
+            exec->header.reason = REASON_TIMEOUT;
+            signal_exec(exec, SIGKILL);
+        }
     /* Each call begins with another exec, so that no exec uses up the whole output rate. */
     static unsigned first;
     first++;
@@ -109,11 +116,6 @@ static int run_timers(void)
         struct exec *exec = &execs[(first + i) % EXECS_MAX];
         if (!exec->used)
             continue;
-        if (is_overdue(exec)) {
-            exec->deadline_ns = 0;
-            exec->header.reason = REASON_TIMEOUT;
-            signal_exec(exec, SIGKILL);
-        }
         if (exec->disk_full || (exec->throttled && rate_wait_ns() == 0))
             resume_output(exec);
         if (exec->header_unsaved) {
@@ -157,8 +159,9 @@ static void handle_signals(void)
 {
     struct signalfd_siginfo info;
     while (read(signal_fd, &info, sizeof info) > 0)
-        /* Senders outside the sandbox have no pid here. Only kill() itself uses SI_USER, so that
-         * programs in the sandbox cannot pretend to be outside. */
+        /* Senders outside the sandbox have no pid here. Only kill() itself uses SI_USER. But the
+         * kernel reports the same if the signal queue is full, so root in the sandbox can stop
+         * its own sandbox in that way. */
         if (info.ssi_signo == SIGTERM && info.ssi_code == SI_USER && info.ssi_pid == 0)
             shut_down();
     if (in_machine) /* first, because it explains why a process was killed */
