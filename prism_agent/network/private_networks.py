@@ -243,8 +243,7 @@ def _enable_all(own: IPv4Address, peers: list[IPv4Address]) -> None:
 def _link_up_commands(own: IPv4Address, peer: IPv4Address) -> str:
     """Return the commands that enable the device to a sandbox, without an IPv6 address."""
     device = _device(peer)
-    return (
-        f"link set dev {device} addrgenmode none\n"
-        f"addr add {own} peer {peer}/32 dev {device}\n"
-        f"link set dev {device} up\n"
-    )
+    commands = f"addr add {own} peer {peer}/32 dev {device}\nlink set dev {device} up\n"
+    if not Path("/proc/sys/net/ipv6").exists():  # a kernel without IPv6 refuses `addrgenmode`
+        return commands
+    return f"link set dev {device} addrgenmode none\n{commands}"

@@ -122,6 +122,8 @@ def address_option(address: Address, ports: Ports = (), transport: str = "") -> 
     """Return the option that allows exactly one address; empty if none can."""
     if any(address in each for each in (UNREACHABLE if address.version == 4 else UNREACHABLE6)):
         return ""
+    if address in PEER_ADDRESSES:
+        return ""
     # These are cloud metadata services, which serve credentials. Never suggest opening them.
     if ip_network(address) in (*RESERVED, *RESERVED6):
         return ""

@@ -109,7 +109,7 @@ class DownloadManager:
         self._work = asyncio.Queue[Callable[[], Coroutine[None, None, None]]]()
         self._is_running = False
         self._is_recovered = asyncio.Event()
-        #: Called when `describe_unsaved` may have a new result.
+        #: Called when `describe_unsaved` may have a new entry.
         self.on_unsaved: Callable[[], None] = lambda: None
 
     async def run(self) -> None:
@@ -321,6 +321,8 @@ class DownloadManager:
                 saving.has_tried = asyncio.Event()
         finally:
             del self._saving[scope]
+            # A problem refuses new downloads, and no later attempt would clear it.
+            self._shared.problems.pop(scope, None)
             saving.has_tried.set()
             self._forget_if_unused(scope)
 
@@ -358,7 +360,6 @@ class DownloadManager:
             each.recording is not recording for each in self._users.values()
         ):
             self._recordings.pop(scope, None)
-            self._shared.problems.pop(scope, None)
 
 
 async def _run_ignoring_errors(work: Callable[[], Coroutine[None, None, None]]) -> None:

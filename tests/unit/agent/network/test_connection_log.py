@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_agent.network import relay_table
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.policy import Policy, parse_policy, with_secret_hosts
-from prism_agent.network.reasons import Reasons, Verdict, name_option, rules_of
+from prism_agent.network.reasons import Reasons, Verdict, address_option, name_option, rules_of
 from prism_client.spec_texts import parse_network
 
 ALLOWED = pb.CONNECTION_RESULT_ALLOWED
@@ -173,3 +173,8 @@ def test_connection_gets_the_rule_that_the_firewall_has_used(
     found = pb.Connection(name=name, port=port, protocol=TCP)
     Reasons(rules_of(policy)).explain(found, ip_address(address), verdict)
     assert text in f"<{found.rule}{found.allow_option} {found.detail} >"
+
+
+def test_no_hint_suggests_an_address_of_a_private_network_of_sandboxes() -> None:
+    assert address_option(ip_address("198.18.1.2")) == ""
+    assert address_option(ip_address("10.1.2.3")) == "--allow 10.1.2.3"

@@ -230,6 +230,30 @@ async def test_the_log_tells_of_answers_for_which_there_was_no_room(node: Node) 
     assert "the quota is used up" in node.logs.add.call_args.args[1].detail
 
 
+async def test_a_full_quota_is_forgotten_with_its_answers_even_if_a_replay_runs(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manager, "_SAVE_EVERY_S", 0)
+    is_full = asyncio.Event()
+
+    async def save(_: str) -> None:
+        await is_full.wait()
+        raise QuotaExceededError("the quota is used up")
+
+    node.cluster.save = save
+    node.cluster.find.return_value = pb.FindAnswerResponse(versions=VERSIONS)
+    node.downloads.add("replay", sandbox_pb2.SandboxSpec(downloads="replay:suite"))
+    node.add("old")
+    ticket = await node.download("old")
+    is_full.set()
+    await node.downloads.remove("old")
+    async with asyncio.timeout(30):
+        while node.answers.by_ticket(ticket) is not None:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    node.add("new")
+    await node.download("new")
+
+
 async def test_answers_that_outlast_their_sandbox_keep_the_node(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
