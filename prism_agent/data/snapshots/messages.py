@@ -1,5 +1,7 @@
 """Converts records of snapshots to messages, and back."""
 
+from typing import Final
+
 from google.protobuf import timestamp_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
@@ -9,6 +11,9 @@ from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import DISK_BYTES_MAX, SNAPSHOT_LAYERS_MAX
 from prism_contract.names import generate_id
+
+#: Limit for the sizes and the seconds of a snapshot. It still fits into 64 bits after rounding.
+_NUMBER_MAX: Final = 2**62
 
 
 def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
@@ -61,6 +66,11 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         raise InvalidArgumentError(
             f"snapshot.disk_bytes: {proto.disk_bytes} is out of range", field="snapshot.disk_bytes"
         )
+    sizes = proto.data_bytes, proto.image_bytes, proto.hole_bytes, proto.file_bytes
+    times_s = proto.create_time.seconds, proto.expire_time.seconds
+    numbers = *sizes, *times_s, *(each.size_bytes for each in proto.layers)
+    if not all(0 <= each <= _NUMBER_MAX for each in numbers):
+        raise InvalidArgumentError("snapshot: a size or a time is out of range", field="snapshot")
     blobs = [each.blob for each in proto.layers]
     is_valid = all(map(ID.fullmatch, blobs)) and len(set(blobs)) == len(blobs)
     is_valid &= not proto.is_machine or len(blobs) == 1

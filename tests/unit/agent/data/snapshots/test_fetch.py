@@ -10,9 +10,10 @@ from prism.image.v1 import image_pb2
 from prism_agent.data.chunks.disks import index_disk
 from prism_agent.data.images.source import HostImage
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
-from prism_agent.data.snapshots.messages import to_proto
+from prism_agent.data.snapshots.messages import from_proto, to_proto
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
 from tests.unit.agent.data.chunks.senders import NEVER, Sender
 from tests.unit.agent.data.snapshots.builders import open_store, snapshot
@@ -38,6 +39,16 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
         await fetcher.fetch("ready", lambda _: None)
         with pytest.raises(SnapshotDiskFullError):
             await store.fetch_missing_chunks(*store.all())
+
+
+def test_a_snapshot_with_a_negative_size_or_an_impossible_time_is_refused() -> None:
+    lies = [to_proto(snapshot(layers=(("a" * 64, 1),))) for _ in range(3)]
+    lies[0].data_bytes = -1
+    lies[1].layers[0].size_bytes = -1
+    lies[2].create_time.seconds = 2**63 - 1
+    for each in lies:
+        with pytest.raises(InvalidArgumentError, match="out of range"):
+            from_proto(each)
 
 
 async def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
