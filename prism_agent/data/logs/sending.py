@@ -299,6 +299,8 @@ class Sender:
             if number in self.files and await self._target.read(number) != data:
                 self._send_again(number)
             self._unchecked.pop()
+            if len(self.files) == len(self._log.files()):  # no write will end an earlier failure
+                self._failure = None
             if not self._order.is_check_urgent:
                 async with self._traffic.check_turn:
                     await asyncio.sleep(len(data) / _CHECKED_BYTES_PER_S)

@@ -96,6 +96,8 @@ class _OpenLog:
     sending: asyncio.Task[None] | None = None
     repairer: Repairer | None = None
     senders: dict[str, Sender] = field(default_factory=dict)
+    #: Whether that task has yet to read the index, so that the size of the log is unknown.
+    is_loading: bool = False
     committing: asyncio.Task[None] | None = None
     is_urgent: asyncio.Event = field(default_factory=asyncio.Event)
     changed: Notifier = field(default_factory=Notifier)
@@ -131,13 +133,16 @@ class _OpenLog:
 
     @property
     def is_opening(self) -> bool:
-        return self.order is not None and len(self.senders) < len(self.order.targets)
+        if self.order is None:
+            return False
+        return self.is_loading or len(self.senders) < len(self.order.targets)
 
     def cancel_order(self) -> None:
         if self.sending is not None:
             self.sending.cancel()
         self.order = self.sending = self.repairer = None
         self.senders = {}
+        self.is_loading = False
         self.changed.notify()
 
 
@@ -410,6 +415,7 @@ class LogStore:
             self._epochs[order.log.id] = max(order.epoch, self._epochs.get(order.log.id, 0))
             if found.order is None and order.is_source:
                 found.sending = group.create_task(self._send(found, order))
+                found.is_loading = not isinstance(found.log, LogWriter)
             found.order = found.order or order
             self._on_progress(found)
 
@@ -423,6 +429,7 @@ class LogStore:
                 await repairer.restore_all()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RESTORE_PAUSE_MAX_S)
+        found.is_loading = False
         found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
         on_progress = partial(self._on_progress, found)
         async with asyncio.TaskGroup() as group:

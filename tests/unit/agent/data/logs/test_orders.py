@@ -14,7 +14,8 @@ from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.sending import Sender, Traffic
 from prism_contract.errors import WrongStateError
 from prism_daemon_base.notifier import Notifier
-from tests.rigs.waiting import time_until
+from tests.rigs.waiting import time_until, until
+from tests.unit.agent.data.logs.builders import append, writer
 
 
 async def test_an_old_leader_neither_makes_nor_removes_replicas() -> None:
@@ -128,3 +129,31 @@ async def test_a_sender_whose_write_fails_repeats_it_unless_it_is_cancelled_at_t
         await asyncio.wait([running, repeated], return_when=asyncio.FIRST_COMPLETED)
         assert repeated.done() != is_cancelled
         running.cancel()
+
+
+async def test_a_target_whose_check_has_failed_once_has_no_problem_afterwards() -> None:
+    log = Mock(sizes=[1], confirmed_packs={}, files=lambda: {0: 1}, pack_sizes=dict)
+    own = Mock(log=log, read=AsyncMock(return_value=b"a"))
+    read = AsyncMock(side_effect=[WrongStateError("it does not answer"), b"a"])
+    target = Mock(sizes=AsyncMock(return_value={0: 1}), read=read)
+    sender = Sender(own, target, LogOrder(check_ms=1), Notifier(), Traffic(), Mock())
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(sender.run())
+        await until(lambda: sender.is_checked)
+        running.cancel()
+    assert sender.problem is None
+
+
+async def test_the_last_holder_reports_a_log_as_complete_only_with_its_size(tmp_path: Path) -> None:
+    log_id = f"log-{'0' * 24}"
+    append(log := writer(tmp_path / log_id, log_id), b"record")
+    log.commit()
+    logs = store.LogStore(tmp_path, None)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(logs.run())
+        await asyncio.sleep(0)
+        logs.set_orders([LogOrder(log=Log(id=log_id, key=log.key), epoch=1, is_source=True)])
+        await until(lambda: logs.status(log_id).is_complete)
+        size_bytes = logs.status(log_id).size_bytes
+        running.cancel()
+    assert size_bytes == log.size_bytes
