@@ -93,9 +93,10 @@ class SupervisorClient:
                 await _connect(connection, f"/proc/self/fd/{descriptor}")
             finally:
                 os.close(descriptor)
-        except (OSError, TimeoutError) as error:
+        except OSError as error:
             connection.close()
-            raise SandboxGoneError(f"the sandbox does not answer: {error}") from None
+            why = str(error) or "it accepts no connection"  # a TimeoutError has no text
+            raise SandboxGoneError(f"the sandbox does not answer: {why}") from None
         self._socket = connection
         loop.add_reader(connection.fileno(), self._receive)
         self._hello = loop.create_future()
@@ -255,7 +256,7 @@ class SupervisorClient:
             try:
                 if self._stdin:
                     packet, descriptors, _, _ = socket.recv_fds(
-                        self._socket, protocol.MESSAGE_BYTES + 1, 1, socket.MSG_CMSG_CLOEXEC
+                        self._socket, protocol.MESSAGE_BYTES + 1, 1
                     )
                 else:  # this is faster, and the kernel closes descriptors that nobody expects
                     packet = self._socket.recv(protocol.MESSAGE_BYTES + 1)
@@ -286,6 +287,7 @@ class SupervisorClient:
         elif message.kind == Event.STDIN:
             waiter = self._stdin.pop(message.exec_number, None)
             if waiter is not None and not waiter.done() and descriptors:
+                os.set_inheritable(descriptors[-1], False)  # `recv_fds` ignores MSG_CMSG_CLOEXEC
                 waiter.set_result(descriptors.pop())
             elif waiter is not None and not waiter.done():
                 waiter.set_result(-1)

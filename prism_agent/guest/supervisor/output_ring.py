@@ -123,7 +123,7 @@ class Ring:
             ProtocolError: The ring is not valid.
         """
         header = self.header()
-        if offset <= header.tail:
+        if not header.tail < offset < header.head:
             return header.tail
         length = min(header.head - offset, 2 * (protocol.RECORD_BYTES + protocol.RECORD_DATA_MAX))
         content = self._read_bytes(offset, length, header)

@@ -59,11 +59,10 @@ def _read_tag(process: Path, prefix: str) -> str | None:
 
 def _is_namespace_init(process: Path) -> bool:
     """Return whether a process is PID 1 of a nested PID namespace."""
-    for line in (process / "status").read_bytes().splitlines():
-        if line.startswith(b"NSpid:"):
-            pids = line.split()[1:]
-            return len(pids) > 1 and pids[-1] == b"1"
-    return False
+    # A process chooses its name in this file. The kernel escapes a line feed, but not a "\r".
+    rest = (process / "status").read_bytes().partition(b"\nNSpid:")[2]
+    pids = rest.partition(b"\n")[0].split()
+    return len(pids) > 1 and pids[-1] == b"1"
 
 
 def kill_supervisor(tag: str) -> None:

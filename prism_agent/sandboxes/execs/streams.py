@@ -76,8 +76,9 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
         newlines = 0
         is_complete = True
         offset = begin
-        while offset < end:
-            outputs, offset = ring.read(offset)
+        # A sandbox's own kernel can move the head back. Then a read returns nothing.
+        while offset < end and (read := ring.read(offset))[0]:
+            outputs, offset = read
             for output in outputs:
                 data = bytes(output.data)
                 newlines += data.count(b"\n")

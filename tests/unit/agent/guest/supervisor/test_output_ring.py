@@ -1,5 +1,7 @@
 """Reading rings with invalid data, as a kernel that was taken over may write."""
 
+import asyncio
+import contextlib
 import os
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from prism_agent.guest.supervisor.protocol import (
     State,
     decode_records,
 )
+from prism_agent.sandboxes.execs.streams import find_last_lines
 from tests.unit.agent.fakes import RECORD, ring_header
 
 
@@ -75,3 +78,15 @@ def test_record_of_an_unknown_stream_is_refused() -> None:
     """No message for clients can have such a number."""
     with pytest.raises(ProtocolError, match="stream 4294967295"):
         decode_records(RECORD.pack(1, 2**32 - 1, 1, 0) + b"x", 0)
+
+
+async def test_search_for_lines_ends_if_the_head_moves_back(tmp_path: Path) -> None:
+    records = b"".join(RECORD.pack(1, 1, number + 1, 0) + b"a" for number in range(RECORDS_MAX + 1))
+    with contextlib.closing(Ring.create(tmp_path / "ring")) as ring:
+        os.pwrite(ring.fileno(), records, 4096)
+        os.pwrite(ring.fileno(), ring_header(capacity=1 << 20, head=len(records)), 0)
+        moved_back = ring_header(capacity=1 << 20, head=0)
+        asyncio.get_running_loop().call_soon(os.pwrite, ring.fileno(), moved_back, 0)
+        async with asyncio.timeout(10):
+            await find_last_lines(ring, 5)
+        assert ring.find_record(500) == 0

@@ -55,3 +55,12 @@ def test_process_that_got_the_pid_of_an_ended_supervisor_is_not_killed(
             processes.kill_supervisor("node/sb-1")
         assert other.poll() is None
         other.kill()
+
+
+def test_name_of_a_process_does_not_make_it_a_supervisor() -> None:
+    script = r"printf '\rNSpid: 2 1' > /proc/$$/comm; echo; read line"
+    command = ["sh", "-c", script, "supervise", "3", "0", "0", "forged/sb-1"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout is not None
+        other.stdout.readline()
+        assert processes.find_supervisors("forged/") == []
