@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from prism_agent.linux.cgroup_counters import CgroupCounters
+from prism_agent.linux.process import open_pidfd
 
 #: The kernel's default for a new cgroup.
 CPU_PERIOD_US: Final = 100_000
@@ -332,7 +333,7 @@ class CgroupsBase(ABC):
             try:
                 for pid in batch:
                     with contextlib.suppress(ProcessLookupError):
-                        pidfds[pid] = os.pidfd_open(pid)
+                        pidfds[pid] = open_pidfd(pid)
                 # Check after the open: a process outside the cgroup may have reused a pid.
                 for pid in pidfds.keys() & self.pids(name):
                     with contextlib.suppress(ProcessLookupError):

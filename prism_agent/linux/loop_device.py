@@ -33,6 +33,8 @@ _SECTOR_BYTES: Final = 512
 _CONTROL: Final = "/dev/loop-control"
 #: Errors of `open` if the kernel has no loop driver, or has not loaded it.
 _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
+#: Errors of `open` that say nothing about the device. Its disk may still be mounted.
+_SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 #: The device that was last attached to a file, by the file's device and inode; empty if none was.
 _device_names: dict[tuple[int, int], str] = {}
 #: The file of each device at its last scan, which may be old. So a restarted agent needs only one
@@ -220,9 +222,7 @@ def open_device(path: Path) -> int | None:
     name = find(path)
     if name is None:
         return None
-    try:
-        device = os.open(name, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:  # it was detached meanwhile
+    if (device := _open_if_usable(name)) is None:
         return None
     # It may even belong to another file now.
     if _backing_file(device) == (status.st_dev, status.st_ino):
@@ -241,14 +241,22 @@ def _backing_file_by_name(name: str) -> tuple[int, int] | None:
     """Return device and inode of the file that a loop device uses; None if it uses none."""
     if not os.path.exists(f"/sys/block/{name}/loop"):
         return None
-    try:
-        device = os.open(f"/dev/{name}", os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:  # it was detached meanwhile
+    if (device := _open_if_usable(f"/dev/{name}")) is None:
         return None
     try:
         return _backing_file(device)
     finally:
         os.close(device)
+
+
+def _open_if_usable(path: str) -> int | None:
+    """Open a loop device; return None if it was detached meanwhile, or is not for this agent."""
+    try:
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError as error:
+        if error.errno in _SHORTAGES:
+            raise
+        return None
 
 
 def _backing_file(device: int) -> tuple[int, int] | None:

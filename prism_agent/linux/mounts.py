@@ -200,14 +200,14 @@ def unmount_below(directory: Path) -> None:
 
 
 def mount_points_below(directory: Path) -> list[Path]:
-    """Return the mount points below a directory, deepest first."""
-    prefix = f"{directory}/"
+    """Return the mount points below a directory, deepest first. They begin with `directory`."""
+    prefix = f"{os.path.realpath(directory)}/"  # the kernel lists paths without links and `..`
     found = []
     for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
         # The kernel writes white space and backslashes as octal escapes (proc_pid_mountinfo(5)).
         point = os.fsdecode(line.split(b" ")[4].decode("unicode_escape").encode("latin-1"))
         if point.startswith(prefix):
-            found.append(Path(point))
+            found.append(directory / point.removeprefix(prefix))
     return sorted(found, key=lambda path: len(path.parts), reverse=True)
 
 

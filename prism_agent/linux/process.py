@@ -1,6 +1,7 @@
 """A process on the host, identified by its pid and start time."""
 
 import asyncio
+import errno
 import os
 import select
 import signal
@@ -19,7 +20,7 @@ class Process:
 
     def __init__(self, pid: int, start_ticks: int = 0) -> None:
         self.pid = pid
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = open_pidfd(pid)
         try:
             self.start_ticks = process_start_ticks(pid)
             if start_ticks not in (0, self.start_ticks):
@@ -93,6 +94,21 @@ class Process:
         if self._pidfd >= 0:
             os.close(self._pidfd)
             self._pidfd = -1
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor of a process.
+
+    Raises:
+        ProcessLookupError: The process has ended.
+    """
+    try:
+        return os.pidfd_open(pid)
+    except OSError as error:
+        # The number is still in use, but only for a process group, a session or a thread.
+        if error.errno in (errno.EINVAL, errno.ENOENT):
+            raise ProcessLookupError(pid) from None
+        raise
 
 
 def process_start_ticks(pid: int) -> int:

@@ -17,7 +17,7 @@ from typing import Final
 #: Time to wait for a killed process to exit. Its memory is free only after the exit.
 _EXIT_TIMEOUT_MS: Final = 1000
 #: The OOM score adjustment, the same as for programs in sandboxes.
-_OOM_SCORE: Final = "500"
+_OOM_SCORE: Final = 500
 
 #: Guards the set. The descriptor of a process is open as long as the process is in it.
 _lock: Final = threading.Lock()
@@ -97,5 +97,8 @@ def running() -> list[ProjectProcess]:
 
 def raise_oom_score() -> None:
     """Make the OOM killer choose this process and its children before the agent."""
-    with contextlib.suppress(PermissionError):  # the score is higher already
-        Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
+    file = Path("/proc/self/oom_score_adj")
+    with contextlib.suppress(PermissionError):
+        # Kubernetes can give the agent a higher score, which this process has inherited.
+        if int(file.read_bytes()) < _OOM_SCORE:
+            file.write_text(str(_OOM_SCORE), encoding="ascii")

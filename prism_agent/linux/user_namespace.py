@@ -152,9 +152,12 @@ def _map_ids(pid: int) -> None:
 
 
 def _run(*command: str) -> None:
-    result = subprocess.run(  # noqa: S603
-        command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
-    )
+    try:
+        result = subprocess.run(  # noqa: S603
+            command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise OSError(0, f"{command[0]} has not ended in {_TIMEOUT_S:.0f} s") from None
     if result.returncode != 0:
         reason = result.stderr.strip() or f"exit status {result.returncode}"
         raise OSError(0, reason)

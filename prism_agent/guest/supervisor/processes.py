@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from prism_agent.linux.process import Process
+from prism_agent.linux.process import Process, open_pidfd
 from prism_agent.paths import SUPERVISOR
 from prism_contract.numerals import is_integer, parse_integer
 
@@ -80,7 +80,7 @@ def kill_supervisor(tag: str) -> None:
             pidfds = []
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
-                    pidfds.append(os.pidfd_open(pid))
+                    pidfds.append(open_pidfd(pid))
                     stack.callback(os.close, pidfds[-1])
                     # Check the tag again after the open, because the pid may have been reused.
                     if _read_tag(Path(f"/proc/{pid}"), tag) == tag:

@@ -1,6 +1,7 @@
 """Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
 import errno
+import os
 import signal
 import subprocess
 from pathlib import Path
@@ -41,6 +42,25 @@ def test_second_agent_in_a_container_uses_the_same_root_as_the_first(container: 
     leaf = f"0::{container}/prism-agent\n"
     mounts = limit_to_container(read_mounts(mountinfo, leaf), leaf)
     assert mounts.v2 == Path(f"/sys/fs/cgroup{container}")
+
+
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOENT])
+def test_kill_skips_a_process_that_has_ended_while_its_pid_is_still_in_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    """The pid can be the id of a process group, or of a new thread."""
+    procs = tmp_path / "sb" / "cgroup.procs"
+    procs.parent.mkdir()
+    procs.write_text("123\n")
+
+    def end(_pid: int) -> int:
+        procs.write_text("")
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "pidfd_open", end)
+    groups = CgroupsV2(tmp_path)
+    groups.kill("sb")
+    assert not groups.pids("sb")
 
 
 def tree_v2(root: Path, controllers: str = "cpuset cpu io memory pids") -> CgroupMounts:

@@ -1,5 +1,6 @@
 """A restarted agent finds the loop devices of its sandboxes."""
 
+import errno
 import os
 import subprocess
 from collections.abc import Iterator
@@ -61,3 +62,15 @@ def test_a_scan_does_not_open_the_device_of_another_file_because_that_can_hang(
     monkeypatch.setattr(os, "open", opening := Mock(wraps=os.open))
     assert loop_device.find(tmp_path / "other") is None
     assert device not in [call.args[0] for call in opening.call_args_list]
+
+
+@needs.root
+def test_a_lack_of_descriptors_is_not_taken_for_a_detached_device(
+    tmp_path: Path, device: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller would mount the disk a second time."""
+    assert loop_device.find(tmp_path / "first") == device
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", Mock(side_effect=OSError(errno.EMFILE, "too many")))
+        with pytest.raises(OSError, match="too many"):
+            loop_device.find(tmp_path / "first")

@@ -14,5 +14,7 @@ def test_mount_points_are_found_in_a_directory_with_any_name(tmp_path: Path) -> 
     subprocess.run(["mount", "-t", "tmpfs", "test", point], check=True)
     try:
         assert mount_points_below(directory) == [point]
+        (link := tmp_path / "link").symlink_to(directory)
+        assert mount_points_below(link) == [link / point.relative_to(directory)]
     finally:
         subprocess.run(["umount", point], check=True)
