@@ -135,8 +135,8 @@ async def _check_runtimes(runtime_flag: str, vm: VmSettings) -> list[node_pb2.Ru
         cgroups, _ = cgroup_discovery.find_on_this_machine(data.state.node_id)
         journal = Journal(data.sandboxes)
         known = runtime_registry.known_runtimes(data, journal, cgroups, vm=vm)
-        image = load_host_image(data.path / "image")
         try:
+            image = load_host_image(data.path / "image")
             names = runtime_registry.candidates(runtime_flag, vm)
             statuses = await runtime_registry.probe_all([known[name] for name in names], image)
             if not any(each.ready for each in statuses):

@@ -31,7 +31,7 @@ enum {
     /* Number of buffers to copy for one connection before other connections get their turn. */
     COPIES_MAX = 8,
     ACCEPTS_MAX = 64,
-    /* Idle time after which the kernel checks that the destination still exists. */
+    /* Idle time after which the kernel checks that the destination or the program still exists. */
     KEEPALIVE_S = 300,
 };
 
@@ -82,6 +82,14 @@ static void reset_program(const struct packet *packet)
     send_packet(reset, length);
 }
 
+static void set_options(int socket)
+{
+    int on = 1, idle_s = KEEPALIVE_S;
+    setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
+    setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
+    setsockopt(socket, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+}
+
 static void start_connection(struct packet *packet)
 {
     if (packet->length > FIRST_PACKET_BYTES_MAX)
@@ -99,10 +107,7 @@ static void start_connection(struct packet *packet)
     }
     memcpy(flow->first, packet->data, packet->length);
     flow->first_length = packet->length;
-    int on = 1, idle_s = KEEPALIVE_S;
-    setsockopt(flow->outer, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
-    setsockopt(flow->outer, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
-    setsockopt(flow->outer, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+    set_options(flow->outer);
     if (watch(FLOW, flow->outer, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0) {
         fail_flow(flow);
         reset_program(packet);
@@ -177,7 +182,9 @@ static void copy_both_ways(struct flow *flow)
         close_flow(flow, true);
         return;
     }
-    if (flow->ended[0] && flow->ended[1]) {
+    /* After the program's end of file, only a write shows that its socket is gone. The destination
+     * may never close the connection. */
+    if (flow->ended[1] && (flow->ended[0] || send(flow->inner, "", 0, MSG_NOSIGNAL) < 0)) {
         close_flow(flow, false);
         return;
     }
@@ -212,8 +219,7 @@ void accept_programs(int listener)
             close(program); /* A program in the sandbox has connected to this port itself. */
             continue;
         }
-        int on = 1;
-        setsockopt(program, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+        set_options(program);
         flow->inner = program;
         set_state(flow, OPEN);
         if (watch(FLOW, program, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0)

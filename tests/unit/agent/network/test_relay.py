@@ -210,31 +210,62 @@ def _relay_pid(directory: Path) -> int:
         return int(layout.unpack(fcntl.fcntl(file, fcntl.F_GETLK, wanted))[-1])
 
 
-async def test_a_program_gets_the_response_of_a_server_that_refuses_its_upload(
-    tmp_path: Path,
-) -> None:
+async def _start_with_device(
+    directory: Path, stack: ExitStack
+) -> tuple[socket.socket, list[socket.socket]]:
+    """Return a server, and three sockets in a sandbox that may reach it."""
     needs.networks.check()
-    address = ("192.0.2.7", 80)
+    host = "192.0.2.7"
 
-    def create_sandbox() -> tuple[list[int], socket.socket]:
+    def create_sandbox() -> tuple[list[int], list[socket.socket]]:
         enter_new_network_namespace()
-        return configure("", with_ipv6=False), stack.enter_context(socket.socket())
+        programs = [stack.enter_context(socket.socket()) for _ in range(3)]
+        return configure("", with_ipv6=False), programs
 
     def start_relay() -> socket.socket:
         _enter_empty_network()
-        tools.ip(f"addr add {address[0]} dev lo\n")
-        relay_table.reset(tmp_path, [Rule("", address[0], False, "", ())])
-        relay_process.start(tmp_path, descriptors, 0)
-        return stack.enter_context(socket.create_server(address))
+        tools.ip(f"addr add {host} dev lo\n")
+        relay_table.reset(directory, [Rule("", host, False, "", ())])
+        relay_process.start(directory, descriptors, 0)
+        return stack.enter_context(socket.create_server((host, 80)))
 
-    with ExitStack() as stack:
-        descriptors, program = await run_in_new_thread(create_sandbox)
-        for each in descriptors:
-            stack.callback(os.close, each)
-        stack.callback(relay_process.end, tmp_path)
-        listener = await run_in_new_thread(start_relay)
+    descriptors, programs = await run_in_new_thread(create_sandbox)
+    for each in descriptors:
+        stack.callback(os.close, each)
+    stack.callback(relay_process.end, directory)
+    listener = await run_in_new_thread(start_relay)
+    for program in (listener, *programs):
         program.settimeout(10)
-        program.connect(address)
+    return listener, programs
+
+
+async def test_a_connection_ends_with_its_program_even_if_the_server_never_closes_it(
+    tmp_path: Path,
+) -> None:
+    with ExitStack() as stack:
+        listener, (first, second, other) = await _start_with_device(tmp_path, stack)
+        first.connect(listener.getsockname())
+        source = first.getsockname()
+        first.shutdown(socket.SHUT_WR)
+        assert stack.enter_context(listener.accept()[0]).recv(1) == b""
+        first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        first.close()
+        # This round trip through the relay ends after it has handled the reset.
+        other.connect(listener.getsockname())
+        stack.enter_context(listener.accept()[0]).sendall(b"x")
+        assert other.recv(1) == b"x"
+        second.bind(source)
+        second.connect(listener.getsockname())
+        second.sendall(b"new")
+        assert stack.enter_context(listener.accept()[0]).recv(3) == b"new"
+
+
+async def test_a_program_gets_the_response_of_a_server_that_refuses_its_upload(
+    tmp_path: Path,
+) -> None:
+    with ExitStack() as stack:
+        listener, (program, *_) = await _start_with_device(tmp_path, stack)
+        program.connect(listener.getsockname())
         with listener.accept()[0] as server:
             program.sendall(b"PUT")
             assert server.recv(1) == b"P"
