@@ -249,13 +249,21 @@ bool copy_output(struct exec *exec, int stream)
     return true;
 }
 
+void copy_pending_output(struct exec *exec)
+{
+    for (int stream = 0; stream < 2; stream++)
+        while (exec->pipes[stream].pending > 0 && copy_output(exec, stream))
+            ;
+}
+
 void resume_output(struct exec *exec)
 {
     exec->disk_full = exec->throttled = false;
-    for (int stream = 0; stream < 2; stream++)
-        if (exec->pipes[stream].fd >= 0 && !exec->pipes[stream].watched)
-            while (copy_output(exec, stream) && exec->header.state == STATE_EXITED)
-                ;
+    copy_pending_output(exec);
+    /* The streams take turns, because one of them can use up the whole window or rate. */
+    for (int i = 0, stream = exec->next_stream; i < 2; i++, stream = !stream)
+        if (!exec->pipes[stream].watched && copy_output(exec, stream))
+            exec->next_stream = !stream;
     for (int stream = 0; stream < 2; stream++)
         if (exec->window < 0 || exec->window > (int64_t)(exec->header.head + sizeof(struct record_header)))
             set_output_watched(exec, stream, !exec->disk_full && !exec->throttled);

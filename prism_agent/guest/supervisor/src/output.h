@@ -18,6 +18,8 @@ bool append_output(struct exec *exec, int stream, const char *data, size_t bytes
 /* Read from the pipe once, and append the data to the ring. Returns false if nothing can be copied
  * now. */
 bool copy_output(struct exec *exec, int stream);
+/* Copy the output that was in the pipes when the process ended, as far as the limits allow. */
+void copy_pending_output(struct exec *exec);
 /* Resume copying after the window, a full disk or the rate limit has paused it. */
 void resume_output(struct exec *exec);
 /* Set the state to DRAINED if the exec has exited, and all output that it wrote before is in the

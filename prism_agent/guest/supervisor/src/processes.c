@@ -232,9 +232,7 @@ static void record_exit(struct exec *exec, int status)
             exec->pipes[stream].pending = pending;
     }
     header->state = STATE_EXITED;
-    for (int stream = 0; stream < 2; stream++)
-        while (exec->pipes[stream].pending > 0 && copy_output(exec, stream))
-            ;
+    copy_pending_output(exec);
     check_drained(exec);
     /* Look for the end of the pipes. The report must not wait for background processes. */
     for (int stream = 0; stream < 2 && exec->quiet_end_ns; stream++) {

@@ -94,6 +94,9 @@ void terminate(void)
     terminating = true;
     /* Lift the rate limit, because throttled output would be lost when this process exits. */
     set_rate(0);
+    for (struct exec *exec = execs; exec < execs + EXECS_MAX; exec++)
+        if (exec->used && exec->throttled)
+            resume_output(exec);
     if (!stop_init()) {
         kill(-1, SIGTERM);
         kill(-1, SIGCONT);

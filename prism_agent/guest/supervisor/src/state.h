@@ -34,6 +34,7 @@ struct exec {
     uint32_t stdin_begin, stdin_end; /* bytes of the exec's buffer that are not yet written */
 
     struct output_pipe pipes[2];
+    uint8_t next_stream;      /* the pipe that resume_output() reads first */
     uint8_t pipes_in_machine; /* only in the bridge of a virtual machine: open pipes of the guest */
     struct ring_header header;
     uint64_t allocated;   /* bytes of the ring that have space on disk */

@@ -109,14 +109,16 @@ static int run_timers(void)
             exec->header.reason = REASON_TIMEOUT;
             signal_exec(exec, SIGKILL);
         }
-    /* Each call begins with another exec, so that no exec uses up the whole output rate. */
-    static unsigned first;
-    first++;
-    for (unsigned i = 0; i < EXECS_MAX; i++) {
+    /* Begin after the exec that had the last turn, so that no exec uses up the whole output rate. */
+    static unsigned next_turn;
+    for (unsigned i = 0, first = next_turn; i < EXECS_MAX; i++) {
         struct exec *exec = &execs[(first + i) % EXECS_MAX];
         if (!exec->used)
             continue;
-        if (exec->disk_full || (exec->throttled && rate_wait_ns() == 0))
+        bool has_turn = exec->throttled && rate_wait_ns() == 0;
+        if (has_turn)
+            next_turn = (unsigned)(exec - execs) + 1;
+        if (exec->disk_full || has_turn)
             resume_output(exec);
         if (exec->header_unsaved) {
             /* Clients read the exit status from the file, and would otherwise wait forever. */
@@ -271,9 +273,9 @@ static int supervise(int argc, char **argv)
         return 4;
     if (in_gvisor)
         block_signals_in_gvisor();
-    for (int fd = 3; fd < 256; fd++)
-        if (fd != listen_fd && fd != signal_fd && fd != epoll_fd && fd != SYSTEM_FILES_FD &&
-            fd != CPUINFO_FD && fd != MEMINFO_FD && fd != CALLS_FD)
+    /* Close what the launcher has received from the agent. */
+    for (int fd = 3; fd < LAUNCH_FIRST_FD + LAUNCH_FDS_MAX; fd++)
+        if (fd != listen_fd && fd != signal_fd && fd != epoll_fd)
             close(fd);
     serve_programs();
     open_oom_kills();

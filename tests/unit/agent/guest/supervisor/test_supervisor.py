@@ -179,6 +179,35 @@ async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exi
     assert ring.header().sequence == 100_001
 
 
+async def test_output_of_an_ended_exec_is_written_before_the_supervisor_exits(
+    supervised: Supervised,
+) -> None:
+    supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
+    ring = supervised.start(1, ["head", "-c", "100000", "/dev/zero"])
+    await supervised.wait(1, State.EXITED)
+    supervised.client.send(Message(Request.TERMINATE))
+    await asyncio.to_thread(supervised.process.wait, 20)
+    assert ring.header().sequence == 100_000
+
+
+@pytest.mark.parametrize("end", ["exit", "wait"])
+async def test_stdout_leaves_some_of_the_rate_to_stderr(supervised: Supervised, end: str) -> None:
+    supervised.client.send(Message(Request.LIMITS, 0, 0, 1 << 20))
+    script = f"head -c 200000 /dev/zero; cat /dev/zero & echo x >&2; {end}"
+    ring = supervised.start(1, ["sh", "-c", script], protocol.EXEC_OVERWRITE)
+    await until(lambda: b"x" in output_of(ring) or ring.header().sequence > 5_000_000)
+    assert ring.header().sequence <= 5_000_000
+
+
+async def test_exec_leaves_some_of_the_rate_to_another_one(supervised: Supervised) -> None:
+    supervised.client.send(Message(Request.LIMITS, 0, 0, 1 << 20))
+    flood = supervised.start(1, ["cat", "/dev/zero"], protocol.EXEC_OVERWRITE)
+    await until(lambda: flood.header().sequence > 120_000)
+    ring = supervised.start(2, ["head", "-c", "40000", "/dev/zero"])
+    await until(lambda: ring.header().state is State.DRAINED or flood.header().sequence > 5_000_000)
+    assert ring.header().sequence == 40_000
+
+
 async def test_exec_with_a_terminal_ends_although_a_background_process_keeps_writing(
     supervised: Supervised,
 ) -> None:
