@@ -154,8 +154,8 @@ class Policy:
             address = ip_address(text)
         except ValueError:
             return False
-        if is_public(address) and address not in self.own_addresses():
-            return False
+        if is_public(address):  # the rule for the name has opened the port
+            return address in self.own_addresses()
         rules = tuple(rule for rule in self.rules if rule.traffic.has_tcp(port))
         return Policy(rules)._has_rule_for(address)
 

@@ -91,11 +91,14 @@ class Recording:
 
     def add(self, answer: CachedResponse) -> None:
         """Keep a complete response until it is saved in a version."""
-        if answer.label.key in self.unsaved or self.find(answer.label.key):
+        key = answer.label.key
+        if key in self.unsaved and self.unsaved[key].has_failed:
+            self.discard_unsaved([key])
+        if key in self.unsaved or self.find(key):
             self._answers.drop(answer)
         else:
             self._answers.acquire(answer)
-            self.unsaved[answer.label.key] = answer
+            self.unsaved[key] = answer
 
     def add_gap(self, gap: Gap) -> Gap | None:
         """Keep a gap until it is saved in a version.

@@ -2,8 +2,10 @@
 
 import base64
 import re
+import time
 import uuid
 from collections.abc import Iterable
+from email.utils import formatdate, mktime_tz, parsedate_tz
 from typing import Any, Final
 from urllib.parse import quote, quote_plus
 
@@ -54,7 +56,7 @@ def for_cache(head: Head) -> Head | None:
         return None
     try:
         miss = hishel.CacheMiss(options=_OPTIONS, request=_request(None))
-        state = miss.next(_response(head))
+        state = miss.next(_response(_without_future_date(head)))
     except _MALFORMED:
         return None
     if not isinstance(state, hishel.StoreAndUse) or "*" in state.response.headers.get("vary", ""):
@@ -115,6 +117,19 @@ def _cache_state(head: Head, age_s_max: int | None) -> Any:
         return hishel.IdleClient(_OPTIONS).next(_request(age_s_max), [_entry(head)])
     except _MALFORMED:
         return None
+
+
+def _without_future_date(head: Head) -> Head:
+    """Correct the times of a host whose clock is ahead. hishel counts the age from the date."""
+    date = parsedate_tz(head.get("date"))
+    if date is None or (ahead_s := mktime_tz(date) - int(time.time())) <= 0:
+        return head
+    headers = []
+    for name, value in head.headers:
+        moment = parsedate_tz(value) if name in ("date", "expires") else None
+        text = formatdate(mktime_tz(moment) - ahead_s, usegmt=True) if moment else value
+        headers.append((name, text))
+    return replace(head, headers=headers)
 
 
 def _is_event_stream(head: Head) -> bool:

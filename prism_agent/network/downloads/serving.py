@@ -36,8 +36,8 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import without_owner
 from prism_daemon_base.recording_gaps import Gap
 
-#: If the download of another sandbox makes no progress for this time, a sandbox starts its own
-#: download: the first sandbox may be paused. pip gives up after 15 seconds.
+#: If the download of another request makes no progress for this time, a request starts its own:
+#: the first one may have stalled, or its sandbox may be paused. pip gives up after 15 seconds.
 IDLE_TIMEOUT_S: Final = 8.0
 #: If a response could not be stored, its request goes directly to the host for this time.
 _BYPASS_S: Final = 60.0
@@ -267,9 +267,11 @@ class Request:
     def _may_receive(self, head: Head) -> bool:
         return not head.address or self._policy.may_reach(head.address, self._port)
 
-    async def _follow(self, answer: CachedResponse, *, is_own: bool = False) -> bool:
+    async def _follow(
+        self, answer: CachedResponse, *, is_own: bool = False, is_patient: bool = False
+    ) -> bool:
         """Send a response as it arrives. Return False if it failed before its head arrived."""
-        is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
+        is_patient = is_patient or is_own or self._lookup.is_patient
         idle_timeout_s = None if is_patient else IDLE_TIMEOUT_S
         head = None
         with self._answers.holding(answer):
@@ -363,7 +365,7 @@ class Request:
                     self._answers.fail(answer)
                     if stale is not None and answer.is_uncacheable:
                         self._answers.drop(stale)
-            return await self._follow(answer)
+            return await self._follow(answer, is_patient=True)  # the copy has its own timeout
 
     async def _check_for_new_versions(self) -> None:
         user = self._user

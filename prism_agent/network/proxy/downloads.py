@@ -250,6 +250,8 @@ class DownloadExchange(Exchange):
     ) -> None:
         """Give a program a response that is not stored."""
         fitted = sharing.fit(head, lookup.method, delivery.request_conditions)
+        if head.size < 0:  # the first part of a stream may come much later
+            await self._begin(fitted, delivery)
 
         async def parts() -> _Body:
             position = 0

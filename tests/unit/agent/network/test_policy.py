@@ -1,7 +1,7 @@
 """The network policy of a spec, and its translation into nftables rules."""
 
 import random
-from ipaddress import IPv4Address, IPv6Address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_network
 from typing import Any
 
 import pytest
@@ -88,3 +88,9 @@ def test_a_cached_answer_of_the_node_or_a_metadata_service_needs_an_exact_rule()
         assert exact.needs_rule(IPv4Address(address))
         assert [each.may_reach(address, 80) for each in (exact, wide)] == [True, False]
     assert not wide.may_reach("no address", 80)
+
+
+def test_a_rule_for_another_port_of_its_address_does_not_hide_the_downloads_of_a_name() -> None:
+    ssh = policy.Rule(IPv4Network("9.9.9.9"), policy.Traffic("tcp", ((22, 22),)))
+    found = Policy((ssh,), (("a.org", 0),), (policy.Traffic("tcp", ()),))
+    assert found.may_reach("9.9.9.9", 443)

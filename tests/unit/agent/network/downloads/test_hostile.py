@@ -16,7 +16,7 @@ from prism.agent.v1 import downloads_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.content.store import ContentStore
-from prism_agent.network.downloads import archive, manager, recording
+from prism_agent.network.downloads import archive, manager, recording, serving
 from prism_agent.network.downloads.responses import ResponseCache
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy import host_sniffing, store_link
@@ -314,3 +314,28 @@ async def test_a_request_goes_to_its_host_if_the_copy_from_another_node_does_not
                     await proxy.send(store_link.Read(0, -1))
     async with node.ask("one") as proxy:
         assert isinstance(await proxy.receive(), store_link.Bypass)
+
+
+async def test_a_retry_does_not_wait_for_a_stalled_download_of_its_own_sandbox(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serving, "IDLE_TIMEOUT_S", 0)
+    node.downloads.add("one", sandbox_pb2.SandboxSpec(downloads="cache"))
+    async with asyncio.timeout(5), node.ask("one") as stalled:
+        assert isinstance(await stalled.receive(), store_link.Download)
+        async with node.ask("one") as retry:
+            assert isinstance(await retry.receive(), store_link.Download)
+
+
+async def test_a_new_download_replaces_an_unsaved_answer_that_was_damaged(
+    content: ContentStore,
+) -> None:
+    answers = ResponseCache(content)
+    recorded = recording.Recording(MagicMock(), answers, AsyncMock(), list)
+    for is_damaged in (True, False):
+        answer = answers.begin("recording:suite", "key", "one")
+        with answers.holding(answer):
+            recorded.add(answer)
+        answer.has_failed = is_damaged
+    assert recorded.unsaved == {"key": answer}
+    recorded.discard_unsaved(["key"])

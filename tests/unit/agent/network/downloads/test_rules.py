@@ -145,3 +145,17 @@ def test_a_response_for_only_one_request_is_not_shared_while_it_arrives(
 def test_the_host_gets_all_values_of_a_repeated_header() -> None:
     lookup, _ = sharing.make_lookup(b"GET", b"/", [(b"accept", b"a/b"), (b"accept", b"c/d")], b"")
     assert (b"accept", b"a/b, c/d") in sharing.headers_for_host(lookup, "example.org")
+
+
+@pytest.mark.parametrize("name", ["cache-control", "expires"])
+def test_a_host_whose_clock_is_ahead_gets_no_longer_lifetime(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = time.time()
+    lifetime = formatdate(now_s + 9600) if name == "expires" else "max-age=600"
+    stored = rules.for_cache(Head(200, [(name, lifetime), ("date", formatdate(now_s + 9000))]))
+    assert stored is not None
+    monkeypatch.setattr(time, "time", lambda: now_s + 590)
+    assert rules.is_fresh(stored, None)
+    monkeypatch.setattr(time, "time", lambda: now_s + 660)
+    assert not rules.is_fresh(stored, None)
