@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.description import refuse_memory
 from prism_agent.runtime.node_files.ids import SandboxIds
-from prism_agent.runtime.node_files.tree import SandboxFiles
+from prism_agent.runtime.node_files.tree import SandboxFiles, refuse_mount_point
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
 from prism_formats.archive.directories import Check
@@ -72,7 +72,17 @@ def next_part(tree: SandboxFiles, parts: Generator[Part, None, None], path: byte
         return next(parts, None)
 
 
-class Editor(Unpacker):
+class SandboxUnpacker(Unpacker):
+    """Unpacks an archive into a sandbox. It replaces no file that is a mount point."""
+
+    def _create(self, entry: Entry, names: list[bytes]) -> None:
+        if entry.kind is not Kind.DIRECTORY:
+            self._go_to(names[:-1])
+            refuse_mount_point(self._walk.descriptor, os.fsdecode(names[-1]))
+        super()._create(entry, names)
+
+
+class Editor(SandboxUnpacker):
     """Unpacks an archive as `WriteArchiveRequest.as_edits` describes."""
 
     def __init__(
@@ -84,29 +94,48 @@ class Editor(Unpacker):
         inheriting = Owners(lambda entry: self._inherited or owners.owner_of(entry))
         super().__init__(directory, name, inheriting, check)
 
-    def _create(self, entry: Entry, names: list[bytes]) -> None:
+    def _inherit_from_directory(self, entry: Entry | None) -> None:
+        """Let an entry inherit the owner of the current directory, if it names that user."""
         self._inherited = None
-        self._go_to(names[:-1])
-        directory = self._walk.descriptor
-        name = b"".join(names[-1:])
-        ids = self._ids
-        if entry.uid and ids.owns(parent := system.fstat(directory)):
+        if entry and entry.uid and self._ids.owns(parent := system.fstat(self._walk.descriptor)):
             # A new directory gets its owner only when it is complete.
             owner = self._directories[-1].owner or (parent.st_uid, parent.st_gid)
-            self._inherited = owner if ids.of_id(owner[0]) == entry.uid else None
-        is_touch = entry.kind is Kind.HARD_LINK and entry.target == entry.path
-        with contextlib.suppress(FileNotFoundError):
-            old = system.stat(name, dir_fd=directory, follow_symlinks=False)
-            if stat.S_ISREG(old.st_mode) and ids.owns(old):
+            self._inherited = owner if self._ids.of_id(owner[0]) == entry.uid else None
+
+    def _enter(self, name: bytes, entry: Entry | None, *, was_created: bool = False) -> None:
+        self._inherit_from_directory(entry)
+        super()._enter(name, entry, was_created=was_created)
+
+    def _create(self, entry: Entry, names: list[bytes]) -> None:
+        if entry.kind is Kind.HARD_LINK and entry.target == entry.path:
+            self._touch(names, entry.modified_ns)
+            return
+        if entry.kind is not Kind.DIRECTORY:
+            self._go_to(names[:-1])
+            self._inherit_from_directory(entry)
+            if old := self._find_regular(self._walk.descriptor, names[-1]):
                 self._inherited = (old.st_uid, old.st_gid)
                 mode = stat.S_IMODE(old.st_mode)
                 execute_bits = mode & 0o111 or (mode & 0o044) >> 2 | 0o100
                 entry.mode = mode | execute_bits if entry.mode & 0o111 else mode & ~0o111
-                if is_touch:
-                    times = entry.modified_ns, entry.modified_ns
-                    system.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
-        if not is_touch:
-            super()._create(entry, names)
+        super()._create(entry, names)
+
+    def _touch(self, names: list[bytes], time_ns: int) -> None:
+        """Set the time of a regular file, if it exists."""
+        with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as stack:
+            directory = self._open_directory(names[:-1])
+            stack.callback(system.close, directory)
+            if self._find_regular(directory, names[-1]):
+                times = (time_ns, time_ns)
+                system.utime(names[-1], ns=times, dir_fd=directory, follow_symlinks=False)
+
+    def _find_regular(self, directory: int, name: bytes) -> os.stat_result | None:
+        """Return the status of a regular file that the sandbox owns; None for all other names."""
+        try:
+            status = system.stat(name, dir_fd=directory, follow_symlinks=False)
+        except FileNotFoundError:
+            return None
+        return status if stat.S_ISREG(status.st_mode) and self._ids.owns(status) else None
 
 
 def start_writing(
@@ -114,7 +143,7 @@ def start_writing(
     path: bytes,
     name: bytes,
     owners: Owners,
-    make: Callable[..., Unpacker] = Unpacker,
+    make: Callable[..., Unpacker] = SandboxUnpacker,
 ) -> Unpacker:
     """Return an unpacker that writes into a directory. `write_part` passes the archive to it.
 

@@ -100,7 +100,7 @@ class NodeFiles(FileCall, Files):
         self.sets_capabilities = keep_owners
         user = await self.run(SandboxFiles.find_user, owner)
         owners = self.ids.owners((user.uid, user.gid), keep=keep_owners)
-        make = partial(archives.Editor, self.ids) if as_edits else Unpacker
+        make = partial(archives.Editor, self.ids) if as_edits else archives.SandboxUnpacker
         unpacker = await self.run(archives.start_writing, path, name, owners, make)
         return _NewTree(self, unpacker, path)
 

@@ -225,21 +225,6 @@ class SandboxFiles:
         """Call a function when the call ends, before the descriptors are closed."""
         self._cleanup.callback(clean_up)
 
-    def _refuse_mount_point(self, directory: int, name: str) -> None:
-        """Raise EBUSY if a file system is mounted at a name. The sandbox itself cannot mount any.
-
-        Does nothing if there is no such file.
-        """
-        try:
-            flags = os.O_PATH | os.O_NOFOLLOW
-            system.close(open_inside(directory, name, flags, one_mount=True))
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            if error.errno == errno.EXDEV:
-                raise OSError(errno.EBUSY, os.strerror(errno.EBUSY)) from None
-            raise
-
     # ── operations ──
 
     def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
@@ -345,20 +330,22 @@ class SandboxFiles:
         with translate_os_errors(source, "source_path"):
             source_directory, source_name = self._parent(source, "source_path")
             system.stat(source_name, dir_fd=source_directory, follow_symlinks=False)
-            self._refuse_mount_point(source_directory, source_name)
+            refuse_mount_point(source_directory, source_name)
         with translate_os_errors(target, "target_path"):
+            # Before the move, which can change the meaning of a relative path.
+            absolute_path = self.absolute(target, "target_path")
             directory, name = self._parent(target, "target_path")
-            self._refuse_mount_point(directory, name)
+            refuse_mount_point(directory, name)
             system.rename(source_name, name, src_dir_fd=source_directory, dst_dir_fd=directory)
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
-        return self.info(self.absolute(target, "target_path"), status, name, directory)
+        return self.info(absolute_path, status, name, directory)
 
     def remove(self, path: str, recursive: bool) -> None:
         """Remove a file, a link or a directory. A directory must be empty unless `recursive`."""
         with translate_os_errors(path):
             directory, name = self._parent(path, "path")
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
-            self._refuse_mount_point(directory, name)
+            refuse_mount_point(directory, name)
             if not stat.S_ISDIR(status.st_mode):
                 system.unlink(name, dir_fd=directory)
                 return
@@ -381,7 +368,7 @@ class SandboxFiles:
             for entry in entries:
                 checkpoint()
                 with contextlib.suppress(FileNotFoundError):
-                    self._refuse_mount_point(directory, entry.name)
+                    refuse_mount_point(directory, entry.name)
                     if entry.is_dir(follow_symlinks=False):
                         self._remove_content(directory, entry.name, path, depth + 1)
                         system.rmdir(entry.name, dir_fd=directory)
@@ -411,7 +398,7 @@ class SandboxFiles:
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
             if not stat.S_ISREG(status.st_mode) and not stat.S_ISLNK(status.st_mode):
                 raise _not_regular(path, status)
-        self._refuse_mount_point(directory, name)
+        refuse_mount_point(directory, name)
         refuse_memory(directory, path)
         return directory, name
 
@@ -482,6 +469,21 @@ class SandboxFiles:
             self._temporary = (directory, temporary)
         system.rename(self._temporary[1], name, src_dir_fd=directory, dst_dir_fd=directory)
         self._temporary = None
+
+
+def refuse_mount_point(directory: int, name: str) -> None:
+    """Raise EBUSY if a file system is mounted at a name. The sandbox itself cannot mount any.
+
+    Does nothing if there is no such file.
+    """
+    try:
+        system.close(open_inside(directory, name, os.O_PATH | os.O_NOFOLLOW, one_mount=True))
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        if error.errno == errno.EXDEV:
+            raise OSError(errno.EBUSY, "a file system is mounted there") from None
+        raise
 
 
 def _temporary_name() -> str:

@@ -3,18 +3,23 @@
 import contextlib
 import errno
 import os
+import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.turns import ProjectWork
 from prism_contract.errors import DiskFullError, WrongStateError
+from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.checkpoints import StoppedError
+from tests import needs
 
 
 @pytest.fixture
@@ -123,3 +128,52 @@ def test_a_fault_of_the_node_does_not_change_what_a_relative_path_means(
     monkeypatch.setattr(files.rights, "find", Mock(side_effect=OSError(code, "")))
     with contextlib.closing(files):
         assert files.absolute("a") == path
+
+
+def test_a_moved_working_directory_is_described_with_its_new_path(tmp_path: Path) -> None:
+    (tmp_path / "a/b").mkdir(parents=True)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()), "/a/b")
+    with contextlib.closing(files):
+        assert files.move("/a/b", "../c").path.startswith("/a/")
+
+
+def _unpack(root: Path, path: Path, *entries: Entry, as_edits: bool) -> list[str]:
+    """Write entries into a directory, and return the problems."""
+    ids = SandboxIds(0)
+    owners = ids.owners((os.geteuid(), os.getegid()), keep=False)
+    make = partial(archives.Editor, ids) if as_edits else archives.SandboxUnpacker
+    with contextlib.closing(SandboxFiles(os.open(root, os.O_PATH), ids)) as files:
+        unpacker = archives.start_writing(files, bytes(path), b"", owners, make)
+        unpacker.feed(b"".join(map(encode, entries)) + END)
+    return [problem.message for problem in unpacker.problems]
+
+
+@needs.root
+@pytest.mark.parametrize("as_edits", [False, True])
+def test_an_archive_does_not_replace_a_mounted_file(tmp_path: Path, as_edits: bool) -> None:
+    (tmp_path / "source").write_text("mounted")
+    (tmp_path / "file").touch()
+    command = ["unshare", "-m", "sh", "-c", "mount --bind source file; echo; read _; cat file"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=tmp_path, stdin=pipe, stdout=pipe) as sandbox:
+        assert sandbox.stdout is not None
+        sandbox.stdout.readline()
+        entries = [Entry(b"file", Kind.FILE), Entry(b"file", Kind.SYMLINK, target=b"other")]
+        problems = _unpack(Path(f"/proc/{sandbox.pid}/root"), tmp_path, *entries, as_edits=as_edits)
+        assert sandbox.communicate(b"\n")[0] == b"mounted"
+    assert problems == ["a file system is mounted there"] * 2
+
+
+def test_an_edit_gives_its_mode_to_a_directory_that_follows_its_contents(tmp_path: Path) -> None:
+    entries = [Entry(b"a/file", Kind.FILE), Entry(b"a", Kind.DIRECTORY, mode=0o700)]
+    assert not _unpack(tmp_path, Path("/"), *entries, as_edits=True)
+    assert (tmp_path / "a").stat().st_mode & 0o777 == 0o700
+
+
+def test_an_edit_of_a_time_creates_nothing(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/file").touch()
+    entries = [Entry(it, Kind.HARD_LINK, modified_ns=0, target=it) for it in (b"a/file", b"b/file")]
+    assert not _unpack(tmp_path, Path("/"), *entries, as_edits=True)
+    assert (tmp_path / "a/file").stat().st_mtime_ns == 0
+    assert not (tmp_path / "b").exists()
