@@ -84,6 +84,8 @@ class SystemView:
         cgroup_root = self.directory / "fs/cgroup"
         _create_directory(cgroup_root, self.directory)
         for name in self._cgroups.visible("") if self._cgroups is not None else ():
+            if (cgroup_root / name).is_symlink():  # it shared a hierarchy before a reboot
+                (cgroup_root / name).unlink()
             _create_directory(cgroup_root / name, self.directory)
             # Programs look for a hierarchy of two controllers by the name of each.
             for controller in name.split(",") if "," in name else ():

@@ -31,3 +31,12 @@ def test_controllers_can_share_a_hierarchy_after_a_reboot(
     for names in (["cpu", "cpuacct"], ["cpu,cpuacct"]):
         system_view.SystemView(tmp_path, Mock(visible=Mock(return_value=names))).prepare()
     assert (tmp_path / "sys/fs/cgroup/cpu").readlink() == Path("cpu,cpuacct")
+
+
+def test_controllers_can_have_their_own_hierarchies_after_a_reboot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(system_view, "_HOST", tmp_path / "host")
+    for names in (["cpu,cpuacct"], ["cpu", "cpuacct"]):
+        system_view.SystemView(tmp_path, Mock(visible=Mock(return_value=names))).prepare()
+    assert not (tmp_path / "sys/fs/cgroup/cpu").is_symlink()
