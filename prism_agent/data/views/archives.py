@@ -109,10 +109,13 @@ def write_archive(
 def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
     """Yield the changes in a view with one overlay and no mounts, as the archive of a layer.
 
-    An archive cannot express a rename, so it gets all files of a renamed directory.
+    An archive cannot express a rename, so it gets all files of a renamed directory. Links in the
+    paths of `exclude` are followed, except for one at the end.
     """
     writer = _Writer(view, is_layer=True)
-    excluded = {*exclude, *SANDBOX_SPECIFIC_PATHS}
+    excluded = {*SANDBOX_SPECIFIC_PATHS}
+    for parent, _, name in (each.rpartition(b"/") for each in exclude):
+        excluded.add(join(view.real_path(parent), name))
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
     while waiting:

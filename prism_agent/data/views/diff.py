@@ -38,7 +38,8 @@ class Comparison:
     Args:
         old: The earlier view.
         new: The later view.
-        ignored: Paths at and below which nothing is a change.
+        ignored: Paths at and below which nothing is a change, unless the compared path is itself
+            below one of them.
         prepared: Directories that Prism creates. They and their parents are not a change while they
             contain no other files.
         may_be_cut: False saves the search for omitted directories in `new`, if it has none.

@@ -406,6 +406,19 @@ def test_a_layer_removes_a_file_of_the_image_that_a_pipe_has_replaced(
         assert archive.getnames() == [".wh.replaced"]
 
 
+def test_a_layer_leaves_out_an_excluded_path_that_leads_through_a_link(
+    tmp_path: Path, view: Make
+) -> None:
+    tree = {
+        b"0/upper": Directory(DIRECTORY, b"", {}, frozenset({b"run"})),
+        b"0/upper/run": Directory(DIRECTORY, b"run", {b"key": saved(b"a"), b"kept": saved(b"b")}),
+    }
+    files = view(fill(tmp_path / "layer", {b"var/run": "/run", b"run/old": b""}), tree=tree)
+    data = b"".join(write_layer(files, [b"var/run/key", b"var/run"]))
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        assert archive.getnames() == ["run", "run/kept"]
+
+
 def test_a_new_repository_without_an_index_ignores_files(tmp_path: Path, view: Make) -> None:
     layer = fill(tmp_path / "layer", {b".git/HEAD": b"ref: a\n", b".gitignore": b"/target\n"})
     ignored = IgnoredFiles(view(layer), b"/")
