@@ -4,7 +4,6 @@ Podman, Docker and containerd read the same files. The administrator of the mach
 a program of the vendor such as `nvidia-ctk`. So they are trusted, unlike everything in a sandbox.
 """
 
-import contextlib
 import functools
 import logging
 import os
@@ -175,12 +174,14 @@ def _files(directories: Iterable[Path]) -> Iterator[_File]:
         except OSError:
             continue  # most machines have none of these directories
         for path in paths:
-            if path.suffix in (".json", ".yaml"):
-                with contextlib.suppress(OSError):  # removed meanwhile, or not accessible
-                    status = path.stat()
-                    file = _read(path, status.st_mtime_ns, status.st_size)
-                    if file is not None:
-                        yield file
+            if path.suffix not in (".json", ".yaml"):
+                continue
+            try:
+                status = path.stat()
+                if (file := _read(path, status.st_mtime_ns, status.st_size)) is not None:
+                    yield file
+            except OSError as error:  # not cached: the next attempt may work
+                _warn_once("cannot read a CDI file", str(path), str(error))
 
 
 @functools.lru_cache(maxsize=64)
@@ -194,7 +195,7 @@ def _read(path: Path, changed_ns: int, size: int) -> _File | None:
         # The YAML parser refuses JSON that is indented with tabs.
         content = msgspec.json.decode(text) if path.suffix == ".json" else yaml.safe_load(text)
         return msgspec.convert(content, _File)
-    except (OSError, ValueError, yaml.YAMLError, msgspec.MsgspecError) as error:
+    except (ValueError, yaml.YAMLError, msgspec.MsgspecError) as error:
         logger.warning("ignoring a CDI file", extra={"path": str(path), "error": str(error)})
         return None
 
@@ -233,4 +234,6 @@ def _problem(edits: Edits) -> str | None:
             return f"{mount.host_path} would be writable for all sandboxes that get the device"
         if not os.path.exists(mount.host_path):  # the driver was updated, but not the CDI file
             return f"{mount.host_path} does not exist"
+    if any("::" not in text for hook in edits.hooks for text in hook.values_of("--link")):
+        return "a value of --link is not TARGET::PATH"
     return "network devices are not supported" if edits.net_devices else None

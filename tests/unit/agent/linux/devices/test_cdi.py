@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -154,3 +155,20 @@ def test_json_with_tabs_is_read_next_to_files_that_cannot_be(tmp_path: Path) -> 
     (tmp_path / "half.json").write_text("{")
     (tmp_path / "loop.json").symlink_to("loop.json")
     assert list(find_devices([tmp_path])) == ["example.com/card=0"]
+
+
+def test_a_file_that_could_not_be_read_is_read_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a.json").write_text('{"kind": "a.org/b", "devices": [{"name": "0"}]}')
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_text", Mock(side_effect=PermissionError))
+        assert not find_devices([tmp_path])
+    assert list(find_devices([tmp_path])) == ["a.org/b=0"]
+
+
+def test_a_device_with_a_link_without_a_target_is_not_offered(tmp_path: Path) -> None:
+    hook = {"path": "nvidia-cdi-hook", "args": ["-", "create-symlinks", "--link", "/lib/a"]}
+    device = {"name": "0", "containerEdits": {"hooks": [hook]}}
+    (tmp_path / "a.json").write_text(json.dumps({"kind": "a.org/b", "devices": [device]}))
+    assert not find_devices([tmp_path])
