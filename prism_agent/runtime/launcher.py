@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Self
 
-#: Number of the first descriptor that the launcher receives, as in `wait.c`.
+#: Number of the first descriptor that the launcher receives, as in `wait.h`.
 _FIRST_FD: Final = 4
 #: Maximum descriptors that the kernel passes in one message.
 _DESCRIPTORS_MAX: Final = 253

@@ -138,6 +138,28 @@ async def test_no_link_in_a_mounted_image_leads_to_the_node_in_gvisor(tmp_path: 
         await check_links(cluster, cluster.prism, tmp_path)
 
 
+@pytest.mark.parametrize("mount", [f"{DATA}:/app/data", "/app/data:seal", "/app/data:file,seal"])
+async def test_a_link_cannot_put_a_mount_over_the_directory_above_a_read_only_one(
+    project: Project, prism: AsyncPrism, tmp_path: Path, mount: str
+) -> None:
+    import_layout(project, data_image(tmp_path, "v1"))
+    sandbox = await prism.create(mounts=[mount, "/other/out"])
+    plant = "mv /other /old && mkdir /other && ln -s /app /other/out"
+    await output(sandbox, f"mkdir -p /app; touch /app/data; {plant}")
+    with pytest.raises(PrismError, match="another mount hides /app/data"):
+        await sandbox.restart()
+
+
+async def test_mounted_images_can_have_hundreds_of_layers_together(
+    project: Project, prism: AsyncPrism, tmp_path: Path
+) -> None:
+    """The launcher receives a descriptor for each layer, and has fixed numbers for other files."""
+    more = (layer([file(f"file-{number}", "x")]) for number in range(13))
+    import_layout(project, data_image(tmp_path, "v1", *more))
+    sandbox = await prism.create(mounts=[f"{DATA}:/mnt/{number}" for number in range(16)])
+    assert await output(sandbox, "cat /mnt/*/file-0") == "x" * 16
+
+
 async def test_copies_of_a_sandbox_get_its_data_whatever_happens_to_the_name(
     tmp_path: Path,
 ) -> None:

@@ -4,8 +4,8 @@
 #define PRISM_LISTENER_H
 
 /* The descriptor number of the seccomp listener, which the supervisor inherits from the
- * launcher. */
-#define CALLS_FD 242
+ * launcher. See also ../view/descriptors.h. */
+#define CALLS_FD 912
 
 /* Redirect the calls of this process and its children. Returns the descriptor for answer_call(), or -1
  * with errno. Needs CAP_SYS_ADMIN in the user namespace. */

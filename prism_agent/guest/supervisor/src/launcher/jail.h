@@ -5,7 +5,7 @@
  *   cgroup=FILE, network=FD, pid=FD, filter=FD     as in create.h
  *   resolv=TEXT          its /etc/resolv.conf
  *   kvm=1                the jail has /dev/kvm
- *   file-bytes=N         no process can make a file larger
+ *   file-bytes=N         QEMU cannot make a file larger
  *   layer=PATH           directory of the host, to mount read-only …
  *   volume=FD            mount of a volume …
  *   read-only-volume=FD

@@ -59,6 +59,7 @@ static int act_as(uid_t user)
 static int make_namespace(uid_t first, const char *more, uid_t owner)
 {
     uid_t own = geteuid();
+    pid_t parent = getpid();
     char path[64];
     int namespace = -1, error = 0;
     if (act_as(owner) != 0)
@@ -66,9 +67,12 @@ static int make_namespace(uid_t first, const char *more, uid_t owner)
     /* Only a process outside the namespace can map a range of ids. So another process creates it,
      * and ends when the namespace is open. */
     pid_t pid = (pid_t)syscall(SYS_clone, CLONE_NEWUSER | SIGCHLD, NULL, NULL, NULL, NULL);
-    if (pid == 0)
-        for (;;)
+    if (pid == 0) {
+        /* The agent can kill the parent at any time. */
+        if (prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0) == 0 && getppid() == parent)
             pause();
+        _exit(1);
+    }
     if (pid < 0)
         return -1;
     snprintf(path, sizeof path, "/proc/%d/ns/user", pid);

@@ -357,6 +357,7 @@ static int mount_own_file(const char *top, int root, struct volume *volume)
         return 0;
     if (fstat(file, &status) == 0 && S_ISREG(status.st_mode) && is_allowed(top, file)) {
         volume->mount_fd = clone_opened(file);
+        volume->mount_id = mount_id_of(volume->mount_fd);
         result = volume->mount_fd < 0 ? -1 : cover(volume->mount_fd, file);
     }
     close(file);
@@ -393,6 +394,18 @@ static int mount_volume(const char *top, int root, struct volume *volume, int us
     return cover(volume->mount_fd, directory) != 0 ? -1 : close(directory);
 }
 
+/* Return whether the path of a read-only mount leads elsewhere. An earlier run of the sandbox may
+ * have created a link that puts a later mount over a directory above it. */
+static bool is_hidden(int root, const struct volume *volume)
+{
+    if (!volume->read_only || volume->of_host)
+        return false;
+    int found = open_inside(root, volume->path, O_PATH);
+    bool hidden = mount_id_of(found) != volume->mount_id;
+    close(found);
+    return hidden;
+}
+
 int mount_volumes(const char *path, int users, uid_t owner)
 {
     char text[PATH_MAX + 32];
@@ -413,6 +426,11 @@ int mount_volumes(const char *path, int users, uid_t owner)
     for (each = volumes; each < end; each++) {
         if (each->mount_fd < 0)
             continue;
+        if (is_hidden(root, each)) {
+            snprintf(text, sizeof text, "another mount hides %s", each->path);
+            errno = EPERM;
+            return launch_failed(text);
+        }
         if (each->read_only && make_read_only(each->mount_fd) != 0)
             return launch_failed(each->path);
         close(each->mount_fd);

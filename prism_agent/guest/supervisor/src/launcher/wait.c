@@ -19,10 +19,6 @@
 #include "user_namespace.h"
 
 #define SOCKET_FD 3
-#define FIRST_FD 4
-/* The maximum number of descriptors that the kernel passes in one message. Each layer of an image
- * needs one. */
-#define FDS_MAX 253
 #define USERS_FD 900
 #define PACKET_BYTES_MAX (128 * 1024)
 #define ARGUMENTS_MAX 2048
@@ -75,7 +71,7 @@ static int move_descriptor(int fd, int minimum)
 static ssize_t receive_packet(int *fd_count)
 {
     union {
-        char bytes[CMSG_SPACE(FDS_MAX * sizeof(int))];
+        char bytes[CMSG_SPACE(LAUNCH_FDS_MAX * sizeof(int))];
         struct cmsghdr align;
     } control;
     struct iovec vector = {packet, PACKET_BYTES_MAX};
@@ -91,7 +87,7 @@ static ssize_t receive_packet(int *fd_count)
         return -1;
     *fd_count = (int)((part->cmsg_len - CMSG_LEN(0)) / sizeof(int));
     for (int i = 0; i < *fd_count; i++)
-        if (((int *)CMSG_DATA(part))[i] != FIRST_FD + i)
+        if (((int *)CMSG_DATA(part))[i] != LAUNCH_FIRST_FD + i)
             return -1;
     return length;
 }
@@ -104,18 +100,18 @@ int wait_to_launch(int argc, char **argv)
     int socket = atoi(argv[2]), users = -1, error = 0;
     uid_t first_id = (uid_t)strtoul(argv[3], NULL, 10);
     /* Close all other descriptors that this process has inherited. */
-    if ((socket != SOCKET_FD && dup2(socket, SOCKET_FD) < 0) || close_range(FIRST_FD, ~0u, 0) != 0)
+    if ((socket != SOCKET_FD && dup2(socket, SOCKET_FD) < 0) || close_range(LAUNCH_FIRST_FD, ~0u, 0) != 0)
         return launch_failed("close inherited descriptors");
-    /* The packet's descriptors need the numbers from FIRST_FD on. */
+    /* The packet's descriptors need the numbers from LAUNCH_FIRST_FD on. */
     if ((users = make_namespaces(first_id)) < 0 || (users = move_descriptor(users, USERS_FD)) < 0)
         /* Report the error later, when the packet has delivered the descriptor of the log. */
         error = errno;
     ssize_t length = receive_packet(&fd_count);
     if (length == 0)
         return 0;
-    if (length < 0 || dup2(FIRST_FD, STDOUT_FILENO) < 0 || dup2(FIRST_FD, STDERR_FILENO) < 0)
+    if (length < 0 || dup2(LAUNCH_FIRST_FD, STDOUT_FILENO) < 0 || dup2(LAUNCH_FIRST_FD, STDERR_FILENO) < 0)
         return launch_failed("receive the arguments");
-    close(FIRST_FD);
+    close(LAUNCH_FIRST_FD);
     close(SOCKET_FD);
     errno = error;
     if (error)
