@@ -134,8 +134,10 @@ class Endpoint(asyncio.Protocol):
         ):
             rest = _read_rest(self.transport)
             # The kernel resets the connection of a program that has responded and exited without
-            # reading all input. The client must still get that response.
-            self._has_received_eof = self._has_data or bool(rest)
+            # reading all input. The client must still get that response, or a reset if it is too
+            # large to be kept.
+            is_complete = len(rest) <= limits.FORWARD_BYTES
+            self._has_received_eof = is_complete and (self._has_data or bool(rest))
             if self._has_received_eof:
                 self._other.transport.write(rest)
                 self._other.transport.close()
@@ -160,11 +162,14 @@ class Endpoint(asyncio.Protocol):
 
 
 def _read_rest(transport: asyncio.BaseTransport) -> bytes:
-    """Return data that has arrived, but was not read before the connection failed."""
+    """Return data that has arrived, but was not read before the connection failed.
+
+    If the result is longer than `FORWARD_BYTES`, more data may be left.
+    """
     unread = b""
     with contextlib.suppress(OSError):
         descriptor = transport.get_extra_info("socket").fileno()
-        while len(unread) < limits.FORWARD_BYTES and (data := os.read(descriptor, 65536)):
+        while len(unread) <= limits.FORWARD_BYTES and (data := os.read(descriptor, 65536)):
             unread += data
     return unread
 

@@ -232,10 +232,12 @@ class NetworkManager:
             return
         await self.connections.begin_table(sandbox_id, network.policy)
         with_ipv6 = namespace.has_ipv6()
-        descriptors = await self._run_inside(
-            sandbox_id, partial(namespace.configure, rules, with_ipv6)
-        )
+        descriptors: list[int] = []
         try:
+            # The thread stores them, because a cancellation drops its result.
+            await self._run_inside(
+                sandbox_id, lambda: descriptors.extend(namespace.configure(rules, with_ipv6))
+            )
             directory = self._journal.directory(sandbox_id)
             await run_in_thread(relay_process.start, directory, descriptors, network.port_reserve)
         finally:

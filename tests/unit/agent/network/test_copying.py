@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from prism_agent import limits
 from prism_agent.network.copying import Endpoint
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -62,6 +63,32 @@ async def test_a_reset_of_the_server_resets_the_client(copying: Copying) -> None
     with pytest.raises(ConnectionResetError):
         await copying.client_reader.read()
     await copying.task
+
+
+async def test_a_response_that_is_cut_short_ends_with_a_reset(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The server has responded and exited, and the agent notices that when it writes to it."""
+    monkeypatch.setattr(limits, "FORWARD_BYTES", 10)
+    (reader, client), client_end = await tcp_pair()
+    side = await Endpoint.accept(client_end)
+    client.write(b"ab")
+    await side.read(1)
+    server, server_end = socket.socketpair()
+    with server:
+        server.sendall(bytes(100_000))
+    with pytest.MonkeyPatch.context() as patch:
+        # As with a slow client, the response has not been read at the time of the error.
+        patch.setattr(Endpoint, "connection_made", _pause_at_once)
+        await side.copy(server_end)
+    with pytest.raises(ConnectionResetError):
+        await reader.read()
+    client.close()
+
+
+def _pause_at_once(side: Endpoint, transport: asyncio.Transport) -> None:
+    side.transport = transport
+    transport.pause_reading()
 
 
 async def test_servers_that_ignore_the_end_of_a_client_keep_no_connection(copying: Copying) -> None:

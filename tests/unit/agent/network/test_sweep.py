@@ -2,18 +2,22 @@
 
 import asyncio
 import signal
+import socket
 import sys
+import threading
 from asyncio.subprocess import PIPE
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.network import egress
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.egress import NetworkManager
 from prism_agent.storage.journal import Journal
+from prism_agent.storage.record import Record
 
 #: Holds the lock of a connector until its input ends.
 _CONNECTOR = """
@@ -59,3 +63,32 @@ async def test_a_repeated_removal_waits_for_a_relay_that_is_starting(
         end.assert_not_called()
         await networks.remove(record)
         end.assert_called_once()
+
+
+async def test_a_cancelled_start_closes_the_descriptors_of_its_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would keep the network namespace as long as the agent runs."""
+    loop = asyncio.get_running_loop()
+    is_cancelled = threading.Event()
+    device, peer = socket.socketpair()
+
+    def configure(*_: object) -> list[int]:
+        loop.call_soon_threadsafe(start.cancel)
+        loop.call_soon_threadsafe(is_cancelled.set)
+        is_cancelled.wait()
+        return [device.detach()]
+
+    monkeypatch.setattr(egress.namespace, "create", Path.touch)
+    monkeypatch.setattr(egress.namespace, "configure", configure)
+    monkeypatch.setattr(egress.tools, "can_rewrite_packets", Mock(return_value=True))
+    monkeypatch.setattr(egress, "enter_network_namespace", Mock())
+    with closing(Journal(tmp_path)) as journal, device, peer:
+        networks = NetworkManager(journal, DnsServers([]))
+        networks.status.ready = True
+        spec = sandbox_pb2.SandboxSpec()
+        spec.network.mode = sandbox_pb2.NETWORK_MODE_EGRESS
+        async with asyncio.TaskGroup() as group:
+            start = group.create_task(networks.create(Record.unassigned("sb-1", "", "vm"), spec))
+        assert start.cancelled()
+        assert peer.recv(1, socket.MSG_DONTWAIT) == b""
