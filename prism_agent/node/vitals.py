@@ -119,6 +119,9 @@ def machine_limit_uses(cgroups: Cgroups | None) -> Iterator[LimitUse]:
     threads = re.search(r"/(\d+)", read_text("/proc/loadavg"))
     if threads and (pid_max := read_number("/proc/sys/kernel/pid_max")):
         yield LimitUse("processes", int(threads[1]), int(PID_SHARE * pid_max))
-    sockets = re.findall(r"(?:TCP|UDP): inuse (\d+)", read_text("/proc/net/sockstat"))
-    if sockets and (ends := read_text("/proc/sys/net/ipv4/ip_local_port_range").split()):
-        yield LimitUse("ports", max(map(int, sockets)), (int(ends[1]) - int(ends[0])) * 5 // 8)
+    # IPv4 and IPv6 share their ports, but TCP and UDP do not.
+    counts = read_text("/proc/net/sockstat") + "\n" + read_text("/proc/net/sockstat6")
+    sockets = [re.findall(rf"{each}6?: inuse (\d+)", counts) for each in ("TCP", "UDP")]
+    if any(sockets) and (ends := read_text("/proc/sys/net/ipv4/ip_local_port_range").split()):
+        used = max(sum(map(int, each)) for each in sockets)
+        yield LimitUse("ports", used, (int(ends[1]) - int(ends[0])) * 5 // 8)

@@ -62,6 +62,12 @@ class Reconciler(Transitions):
             alive: Its processes still run.
         """
         self.sandboxes[sandbox.sandbox_id] = sandbox
+        actions = self._continue(sandbox, alive)
+        if sandbox.phase in UP and sandbox.reason == LIMITS_NOT_HELD:
+            actions.append(Resize(sandbox.sandbox_id))
+        return actions
+
+    def _continue(self, sandbox: Sandbox, alive: bool) -> list[Action]:
         match sandbox.phase:
             case Phase.DELETING:
                 return [Delete(sandbox.sandbox_id, sandbox.wanted.grace_s)]
@@ -83,8 +89,6 @@ class Reconciler(Transitions):
                 return [Resume(sandbox.sandbox_id)]
             case Phase.SAVING:
                 return [Save(sandbox.sandbox_id)]
-            case _ if sandbox.phase in UP and sandbox.reason == LIMITS_NOT_HELD:
-                return [Resize(sandbox.sandbox_id)]
             case _:
                 return []
 
@@ -200,7 +204,8 @@ class Reconciler(Transitions):
             return actions + self._converge_paused(sandbox)
         if sandbox.phase is Phase.READY and old.desired in (Desired.PAUSED, Desired.SAVED):
             # The leader may believe that the sandbox is paused: the pause failed or was short.
-            sandbox.reason = sandbox.message = ""
+            if sandbox.reason != LIMITS_NOT_HELD:
+                sandbox.reason = sandbox.message = ""
             actions.append(Report(sandbox.sandbox_id))
         return actions + self._converge_running(sandbox)
 
@@ -463,8 +468,9 @@ class Reconciler(Transitions):
             sandbox.is_paused_by_node = False
         if wanted is Desired.STOPPED or (wanted is Desired.SAVED and before is not Phase.SAVING):
             return [self._end(sandbox)]
-        sandbox.reason = reason
-        sandbox.message = message
+        if reason or sandbox.reason != LIMITS_NOT_HELD:
+            sandbox.reason = reason
+            sandbox.message = message
         actions: list[Action] = [Report(sandbox_id), *self._freeze_if_fenced(sandbox)]
         if reason:
             return actions

@@ -196,8 +196,8 @@ class Transitions:
             self._dequeue(sandbox.sandbox_id)
         elif sandbox.phase is Phase.PULLING:
             actions.insert(0, CancelPull(sandbox.sandbox_id))
-            if sandbox.reason == PULLING_IMAGE:
-                sandbox.reason = sandbox.message = ""
+        if sandbox.reason == PULLING_IMAGE or sandbox.reason in _RUNNING_REASONS:
+            sandbox.reason = sandbox.message = ""
         sandbox.phase = Phase.DELETING
         return actions
 

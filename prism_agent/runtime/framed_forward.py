@@ -42,10 +42,12 @@ class FramedForward(PortForward):
         self._copying: asyncio.Task[None] | None = None
 
     async def __aexit__(self, *exc_info: Any) -> None:
-        if self._copying is not None:
-            self._copying.cancel()
-            await asyncio.wait((self._copying,))
-        await super().__aexit__(*exc_info)
+        try:
+            if self._copying is not None:
+                self._copying.cancel()
+                await asyncio.wait((self._copying,))
+        finally:
+            self.close()
 
     async def connect(self, port: int) -> None:
         """Connect to a port on the sandbox's loopback device, through the supervisor.
@@ -100,10 +102,11 @@ class FramedForward(PortForward):
             caller_end.close()
             raise
         self._copying = asyncio.get_running_loop().create_task(self._copy(reader, writer))
+        # Not in `_copy`: a task that is cancelled before its first step runs none of its code.
+        self._copying.add_done_callback(lambda _: _reset_unless_closed(writer))
         return caller_end
 
     async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        is_complete = False
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._copy_to_sandbox(reader))
@@ -111,14 +114,9 @@ class FramedForward(PortForward):
                     writer.write(data)
                     await writer.drain()
                 writer.write_eof()
-            is_complete = True
+            writer.close()
         except* (PrismError, OSError):
             pass  # the other side sees that the connection was interrupted
-        finally:
-            if is_complete:
-                writer.close()
-            else:
-                reset(writer)
 
     async def _copy_to_sandbox(self, reader: asyncio.StreamReader) -> None:
         while data := await reader.read(limits.READ_BYTES):
@@ -150,6 +148,11 @@ class FramedForward(PortForward):
             self._writer.write(_EOF)
             self._sent_eof = True
             self._sending_ended.set()
+
+
+def _reset_unless_closed(writer: asyncio.StreamWriter) -> None:
+    if not writer.is_closing():
+        reset(writer)
 
 
 def _open_pair() -> tuple[socket.socket, socket.socket]:

@@ -425,3 +425,28 @@ def test_a_sandbox_without_processes_gets_its_new_deadline(desired: Desired) -> 
     later = replace(assignment(desired=desired), expire_time_s=900.0)
     assert UpdateRecord("a") in reconciler.assign(1, [later], False)
     assert reconciler.sandboxes["a"].wanted.expire_time_s == 900.0
+
+
+def test_limits_that_are_not_held_stay_reported_across_a_pause() -> None:
+    reconciler = ready()
+    reconciler.assign(1, [OTHER_SPEC], False)
+    reconciler.resized("a", "applies at the next start")
+    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
+    reconciler.paused("a")
+    reconciler.assign(1, [OTHER_SPEC], False)
+    reconciler.resumed("a")
+    assert reconciler.sandboxes["a"].reason == "LIMITS_NOT_HELD"
+
+
+@pytest.mark.parametrize("phase", [Phase.READY, Phase.PAUSING, Phase.RESUMING])
+def test_adoption_sets_limits_that_are_not_held(phase: Phase) -> None:
+    sandbox = Sandbox(assignment(), phase, 1, reason="LIMITS_NOT_HELD")
+    assert Resize("a") in Reconciler(4).adopt(sandbox, True)
+
+
+def test_a_failed_resize_is_not_the_reason_of_a_delete() -> None:
+    reconciler = ready()
+    reconciler.assign(1, [OTHER_SPEC], False)
+    reconciler.resized("a", "in use")
+    reconciler.assign(1, [assignment(desired=Desired.DELETED)], False)
+    assert reconciler.sandboxes["a"].reason == ""

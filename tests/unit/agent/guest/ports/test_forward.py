@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from prism_agent.guest.ports.forward import PortForward
+from prism_agent.runtime.framed_forward import FramedForward
 
 #: More than the socket takes, and so little that `send` does not wait.
 _DATA = bytes(50_000)
@@ -45,3 +46,24 @@ async def test_connection_counts_as_open_while_data_waits_for_the_program(
             assert received == _DATA
     await has_ended.wait()
     assert own.fileno() == -1
+
+
+class _Framed(FramedForward):
+    def __init__(self, connection: socket.socket) -> None:
+        super().__init__()
+        self.connection = connection
+
+    async def _reach_supervisor(self, port: int) -> socket.socket:
+        del port
+        return self.connection
+
+
+async def test_a_framed_connection_that_is_never_used_ends_with_its_forward() -> None:
+    own, supervisor = socket.socketpair()
+    own.setblocking(False)
+    with supervisor:
+        supervisor.send(b"\0")
+        async with _Framed(own) as forward:
+            connection = await forward.open_connection(80)
+        with connection, pytest.raises(ConnectionResetError):
+            await asyncio.wait_for(asyncio.get_running_loop().sock_recv(connection, 1), 5)
