@@ -28,7 +28,8 @@ from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError, SandboxRestoredError
+from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import MIB
 
 _Result = TypeVar("_Result")
@@ -50,6 +51,8 @@ _KILL_AGAIN_S: Final = 1.0
 _NOTHING_TO_KILL: Final = frozenset(
     {"EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "SANDBOX_RESTORED"}
 )
+#: The message for a container whose command runs a second time after a recovery.
+_MOVED: Final = "Prism has moved the container to another node, and has started its command again"
 #: Maximum number of execs per container that can still be inspected.
 _EXECS_MAX: Final = 1000
 #: Maximum total size of the archives that are buffered in memory until a container has a sandbox.
@@ -142,6 +145,8 @@ class Container:
         #: The timeout of a pending wait for the sandbox. `remove` expires it to cancel the wait.
         self._wait_timeout: asyncio.Timeout | None = None
         self._restart_delay_s = 0.0
+        #: The message for the next exec, if a recovery has ended or restarted the command.
+        self._unreported_loss: str | None = None
         #: Archives to write once the sandbox exists, each with the owner for its files.
         self._postponed: deque[tuple[bytes, str]] = deque()
 
@@ -186,8 +191,18 @@ class Container:
         if self.status == "paused":
             raise DockerError(409, f"container {self.id} is paused, unpause the container first")
         if self.status != "running" or self.box is None:
-            raise DockerError(409, f"container {self.id} is not running")
+            why = f": {self._unreported_loss}" if self._unreported_loss else ""
+            raise DockerError(409, f"container {self.id} is not running{why}")
         return self.box
+
+    def raise_unreported_loss(self) -> None:
+        """Raise SandboxRestoredError once after a recovery has ended or restarted the command.
+
+        The node reports a loss only once, and usually to the stream of the container's command.
+        """
+        if (loss := self._unreported_loss) is not None:
+            self._unreported_loss = None
+            raise SandboxRestoredError(loss)
 
     # ── The sandbox ──────────────────────────────────────────────────────────────────────────────
 
@@ -322,6 +337,7 @@ class Container:
             if self.status == "running":
                 raise DockerError(304, "container already started")
             self._is_stopped = False
+            self._unreported_loss = None  # this client expects a new run
             self.restarts = 0
             self._restart_delay_s = 0.0
             try:
@@ -348,16 +364,18 @@ class Container:
             if not is_new:
                 await self._unless_removed(box.wake())
                 self._context.warn(*await box.push())
+            is_detached = not self.output.has_readers
             start = pb.ExecStart(
                 argv=self.settings.argv,
                 cwd=config["WorkingDir"],
                 user=config["User"],
                 stdin=config["OpenStdin"] or config["Tty"],
                 terminal=self._terminal,
-                # After `docker run -d`, a recovery starts the command again.
-                restarts=not self.output.has_readers,
+                restarts=is_detached and only_keeps_alive(self.settings.argv),
             )
             self.stream = await box.start_exec(start)
+            if is_detached:
+                self.stream.discard_output = self._record_move
         except BaseException:
             for listener, _ in listeners:
                 listener.close()
@@ -384,8 +402,6 @@ class Container:
         forwarder = PortForwarder(box.connection, box.sandbox)
         forwarding = self._context.spawn(_forward(forwarder, listeners))
         checking = self._context.spawn(self._check_health(box))
-        if start.restarts:
-            stream.discard_output = self._record_move
         try:
             while isinstance(received := await stream.receive(), pb.ExecOutput):
                 await self.output.add(received.stream, received.data)
@@ -397,6 +413,8 @@ class Container:
             elif received.reason in ("SANDBOX_ENDED", "DATA_UNAVAILABLE") and self.exit_code:
                 await self._record_lost(f"{received.reason}: {await box.handle.explain()}")
         except PrismError as error:
+            if error.reason == SandboxRestoredError.reason:
+                self._unreported_loss = f"Prism has ended the container: {error.message}"
             await self._record_lost(error.message)
         finally:
             stream.close()
@@ -419,8 +437,9 @@ class Container:
 
     def _record_move(self) -> None:
         """Handle a second start of the command, after a recovery. The log keeps both outputs."""
-        text = b"Prism has moved the container to another node, and has started its command again\n"
-        self._context.spawn(self.output.add(STDERR, text))
+        if not only_keeps_alive(self.settings.argv):
+            self._unreported_loss = _MOVED
+        self._context.spawn(self.output.add(STDERR, f"{_MOVED}\n".encode()))
         self._context.spawn(self._repeat_stop_signal())
         if self.health is not None:
             self.health.begin_start_period()

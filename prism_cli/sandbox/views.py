@@ -140,6 +140,8 @@ def info_rows(
     lines.append(("Image", f"fork of {original}" if original else spec.image or "host"))
     if spec.HasField("start_command"):
         lines.append(("Start command", _describe_main(spec.start_command, main)))
+    if spec.start_command.stateless:
+        lines.append(("Stateless", "yes: a recovery may hide a restart of the start command"))
     if check := spec.start_command.ready_command or spec.start_command.ready_port:
         lines.append(("Ready check", str(check)))
     lines += (("Lost program", it) for it in sandbox.lost_programs)

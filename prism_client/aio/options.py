@@ -84,6 +84,7 @@ class StageOptions(TypedDict, total=False):
     start_command: bool | Sequence[str]
     ready_check: int | str
     ready_timeout: float | str
+    stateless: bool
     public_ports: Sequence[int]
     wake_on_request: bool
 
@@ -175,6 +176,8 @@ class SandboxOptions(StageOptions, total=False):
             that must succeed. After each start, commands and connections wait for that.
         ready_timeout: How long they wait. Then commands fail once with the reason SERVER_NOT_READY.
             Default: 60 s.
+        stateless: With `start_command`: its restart is harmless, so a recovery from the loss of a
+            node may hide it. Otherwise each recovery raises one `SandboxRestoredError`.
         public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
             URL from `url`, or a token.
         wake_on_request: Resume or start a paused or stopped sandbox when a request arrives for one
@@ -200,6 +203,7 @@ _OPTION_OF_FIELD: Final = {
     "start_command.args": "start_command",
     "start_command.ready_check": "ready_check",
     "start_command.ready_timeout": "ready_timeout",
+    "start_command.stateless": "stateless",
 }
 _FIELD_OF_OPTION: Final = {option: field for field, option in _OPTION_OF_FIELD.items()} | {
     "allow": "network",
@@ -436,13 +440,16 @@ def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
     args = options.get("start_command", False)
     check = options.get("ready_check")
     timeout = positive_duration("ready_timeout", options.get("ready_timeout"))
+    stateless = options.get("stateless")
     if args is False:
-        if check is None and timeout is None:
-            return None
-        name = "ready_timeout" if check is None else "ready_check"
-        raise InvalidArgumentError(f"{name}: give start_command too", field=name)
+        # False is refused too, because a copy would ignore it, and inherit the original's value.
+        given = {"ready_check": check, "ready_timeout": timeout, "stateless": stateless}
+        for name, value in given.items():
+            if value is not None:
+                raise InvalidArgumentError(f"{name}: give start_command too", field=name)
+        return None
     texts = [] if args is True else [check_text("start_command", it) for it in args]
-    start = pb.StartCommand(args=texts, ready_timeout=timeout)
+    start = pb.StartCommand(args=texts, ready_timeout=timeout, stateless=stateless)
     if check is not None:
         start.MergeFrom(parse_ready_check(check))
     return start

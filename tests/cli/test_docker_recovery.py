@@ -11,10 +11,11 @@ from prism_cli.docker.health import Health
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.routes.streams import start_exec
 from prism_contract.errors import NotFoundError
+from prism_contract.keep_alive import only_keeps_alive
 
 
 def _running(box: Mock, tasks: asyncio.TaskGroup) -> Container:
-    settings = Mock(config={"Labels": {}, "Image": "a"}, stop_signal=SIGTERM)
+    settings = Mock(config={"Labels": {}, "Image": "a"}, argv=["server"], stop_signal=SIGTERM)
     container = Container(Mock(spawn=tasks.create_task), "web", settings, ("a", "a", 0))
     container.status = "running"
     container.box = box
@@ -66,3 +67,21 @@ async def test_an_invalid_request_does_not_start_an_exec() -> None:
     with pytest.raises(DockerError):
         await start_exec(Mock(execs={"a": execution}), call, "a")
     assert not execution.is_started
+
+
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["sleep", "2h"],
+        ["/bin/bash"],
+        ["/usr/bin/tail", "-f", "/dev/null"],
+        ["sh", "-c", "sleep infinity"],
+        ["/bin/sh", "-c", "while true; do sleep 30; done"],
+    ],
+    ids=" ".join,
+)
+def test_a_command_only_keeps_a_container_alive_if_nothing_else_runs(argv: list[str]) -> None:
+    assert only_keeps_alive(argv)
+    assert not only_keeps_alive(["/entrypoint.sh", *argv])
+    assert not only_keeps_alive(["sh", "-c", f"echo task > /work; {argv[-1]}"])
+    assert not only_keeps_alive([*argv[:-1], f"{argv[-1]} & server"])

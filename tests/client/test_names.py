@@ -163,6 +163,7 @@ def test_options_of_a_new_sandbox_have_the_same_names() -> None:
         "wake_on_request",
         "ready_check",
         "ready_timeout",
+        "stateles",  # `plain` takes the last letter for a plural
         "start_timeout",
     }
     of_cli = flags("sandbox create")

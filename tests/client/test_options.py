@@ -25,6 +25,7 @@ OF_COMPOSE = {
     *("name", "ttl", "idle_timeout"),  # of the whole project
     *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
     *("ready_check", "ready_timeout"),  # services have `healthcheck`
+    "stateless",  # services have no start command
     *("without_memory", "reset"),  # only for a snapshot
     *("on_node_loss", "repeat_with_network", "node", "near"),  # all services stay on one node
 }
@@ -63,6 +64,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "repeat_with_network": True,
         "ready_check": 8000,
         "ready_timeout": 5,
+        "stateless": True,
     }
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
     not_options = ("parent", "default_on_node_loss", "unprotected_reason")
@@ -178,7 +180,16 @@ async def test_the_error_for_a_secret_of_a_wrong_type_does_not_show_the_secret()
     assert "hunter2" not in str(raised.value)
 
 
-@pytest.mark.parametrize(("name", "value"), [("ready_timeout", 5), ("history", float("-inf"))])
+def test_only_the_inherited_start_command_stays_stateless() -> None:
+    original = options.make_request("host", {"start_command": ["a"], "stateless": True}).spec
+    assert inherit(original, pb.SandboxSpec()).start_command.stateless
+    changes = options.make_request("host", {"start_command": ["b"]}).spec
+    assert not inherit(original, changes).start_command.stateless
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("ready_timeout", 5), ("stateless", False), ("history", float("-inf"))]
+)
 def test_the_error_names_the_option_that_was_given(name: str, value: float) -> None:
     with pytest.raises(InvalidArgumentError, match=f"^{name}: "):
         options.make_request("host", {name: value})

@@ -52,7 +52,7 @@ async def test_a_recovery_has_its_server_and_names_the_lost_programs(
     lease = short_lease(4 * slack)
     async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         web = await cluster.prism.create(
-            start_command=SERVER, ready_check=8000, on_node_loss="restore"
+            start_command=SERVER, ready_check=8000, stateless=True, on_node_loss="restore"
         )
         await web.start_exec("sleep 600")
         await drain(cluster, web, 1)

@@ -252,6 +252,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
             await call.write(frame(number, data, has_terminal=has_terminal))
 
     try:
+        execution.container.raise_unreported_loss()
         engine.warn(*await box.push())
         stream = execution.stream = await box.start_exec(start)
     except PrismError as error:
@@ -308,6 +309,8 @@ async def _finish(
             if received.stream in execution.streams:
                 await send(received.stream, received.data)
             received = await stream.receive()
+        if execution.streams:  # it may have waited for a recovery, and then missed a lost server
+            execution.container.raise_unreported_loss()
         exit_code = received.exit_code
         if received.reason in start_errors.REASONS:
             why = start_errors.explain_exit(execution.start, received.reason, report)
@@ -315,7 +318,7 @@ async def _finish(
     except PrismError as error:
         # The command was killed together with its container.
         exit_code = _EXIT_KILLED
-        if execution.container.status == "running":
+        if execution.container.status == "running" or isinstance(error, SandboxRestoredError):
             exit_code = EXIT_LOST
             await send(STDERR, f"Prism has ended the command: {error.message}\n".encode())
     finally:

@@ -133,6 +133,20 @@ FLAGS: Final = (
         ],
         in_run=False,
     ),
+    Flag(
+        "stateless",
+        "spec.start_command.stateless",
+        Annotated[
+            bool,
+            typer.Option(
+                "--stateless",
+                help="A restart of the start command is harmless, so a recovery from the loss of "
+                "a node may hide it.",
+            ),
+        ],
+        default=False,
+        in_run=False,
+    ),
     Flag("cpu", "spec.limits.cpu_millicores", options.Cpu),
     Flag("memory", "spec.limits.memory_bytes", options.Memory),
     Flag("disk", "spec.limits.disk_bytes", options.Disk),

@@ -58,6 +58,8 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
     elif request.spec.HasField("start_command") and not given.get("start_command"):
         text = "add --start-command, or a command after --"
         option = "--ready-timeout" if given.get("ready_check") is None else "--ready-check"
+        if given.get("stateless"):
+            option = "--stateless"
         raise typer.BadParameter(text, param_hint=f"'{option}'")
     return request
 

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import json
-import re
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -15,16 +14,13 @@ from prism_client.aio.results import ExecTimeoutError, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compose.model import HealthCheck, Service
 from prism_client.errors import ClientError
+from prism_contract.keep_alive import only_keeps_alive
 
 #: A service is often ready long before the first interval of its check, so the first tries are
 #: closer together.
 _FIRST_CHECK_DELAY_S: Final = 0.25
 #: Bytes of output that are kept of a service that must complete, for the error if it fails.
 _OUTPUT_MAX: Final = 2000
-#: Commands that only keep a container running.
-_KEEP_ALIVE_COMMAND: Final = re.compile(
-    r"((/bin/)?(ba)?sh -c )?(sleep (infinity|[0-9]+\w?)|tail -f /dev/null)|(/bin/)?(ba)?sh|"
-)
 #: Docker Compose takes about this long from starting a container to running commands in it.
 _HEAD_START_S: Final = 1.5
 #: A service counts as idle if its CPU usage stays below this number of cores.
@@ -105,11 +101,6 @@ async def wait_until_healthy(
             )
         await asyncio.sleep(min(delay_s, max(check.interval_s, _FIRST_CHECK_DELAY_S)))
         delay_s *= 1.5
-
-
-def only_keeps_alive(argv: Sequence[str]) -> bool:
-    """Return whether a command does nothing but keep a container running."""
-    return _KEEP_ALIVE_COMMAND.fullmatch(" ".join(argv)) is not None
 
 
 async def wait_until_quiet(

@@ -16,7 +16,6 @@ from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import (
     check_command,
     merge_check,
-    only_keeps_alive,
     read_image,
     wait_until_completed,
     wait_until_healthy,
@@ -34,6 +33,7 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import (
     DISK_BYTES_DEFAULT,
     MEMORY_BYTES_DEFAULT,

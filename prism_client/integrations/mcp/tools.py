@@ -121,6 +121,9 @@ class Tools:
         ready_check: Annotated[
             int | str, Field(description="Its port, or a shell command. Commands wait for it")
         ] = "",
+        stateless: Annotated[
+            bool, Field(description="Its restart loses nothing, and need not be reported")
+        ] = False,
     ) -> str:
         """Create a sandbox: an isolated Linux machine, in which you can run any code as root.
 
@@ -138,6 +141,8 @@ class Tools:
             options["start_command"] = start_command
         if ready_check:
             options["ready_check"] = ready_check
+        if stateless:
+            options["stateless"] = True
         _, sandbox, _ = await create_sandbox(self._connect(), image, options)
         return f"Created sandbox {full_name(sandbox)} with the image {image}."
 

@@ -368,7 +368,10 @@ def _check_start_command(
             field="spec.start_command.args",
         )
     return sandbox_pb2.StartCommand(
-        args=args, on_demand=proto.start_command.on_demand, **_check_readiness(proto.start_command)
+        args=args,
+        on_demand=proto.start_command.on_demand,
+        stateless=proto.start_command.stateless,
+        **_check_readiness(proto.start_command),
     )
 
 

@@ -103,7 +103,7 @@ async def _what_a_helper_has_written_stays(lab: Lab, fault: Fault) -> None:
 
 async def _a_start_command_starts_again(lab: Lab, fault: Fault) -> None:
     command = ["sh", "-c", "echo started >> a; sleep 600"]
-    sandbox = await lab.create(start_command=command, ready_check="pgrep -x sleep")
+    sandbox = await lab.create(start_command=command, ready_check="pgrep -x sleep", stateless=True)
     await fault()
     assert (await sandbox.exec("cat a")).stdout == "started\nstarted\n"
 

@@ -112,7 +112,7 @@ async def _the_logs_have_shown_it(lab: Lab, fault: Fault) -> None:
 
 async def _a_port_has_served(lab: Lab, fault: Fault) -> None:
     server = ["python3", "-m", "http.server", "--bind=127.0.0.1"]
-    sandbox = await lab.create(start_command=server, ready_check=8000)
+    sandbox = await lab.create(start_command=server, ready_check=8000, stateless=True)
     async with sandbox.forward(8000):  # it connects, to see whether the server listens
         pass
     await fault()

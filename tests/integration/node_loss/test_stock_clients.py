@@ -122,3 +122,32 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             await doomed.execs()  # this call passes the same point
             restarting.unlink()
             await asyncio.wait_for(removal, 30 * slack)
+
+
+@needs.programs("docker")
+async def test_the_next_exec_learns_of_a_lost_server_of_docker(tmp_path: Path, slack: int) -> None:
+    server = BASE, "sh", "-c", "echo started; sleep 1000"
+    async with run_lab(tmp_path, slack) as lab:
+        with run_engine(lab.control.api, tmp_path) as host:
+            run = partial(docker, host)
+
+            async def until_logged(name: str, text: str, count: int) -> None:
+                logs = partial(run, "logs", name)
+                await until_result(logs, lambda it: (it.stdout + it.stderr).count(text) == count)
+
+            await run("run", "-d", "--name=idle", BASE, "sleep", "1000")
+            await run("run", "-d", "--name=ends", *server)
+            await run("run", "-d", "--name=returns", "--restart=on-failure", *server)
+            await run("run", "-d", "--name=unused", *server)
+            for name in ("idle", "ends", "returns"):
+                await run("exec", name, "true")
+            await until_logged("unused", "started\n", 1)
+            await lab.strike("kill")
+            await run("exec", "idle", "true")
+
+            assert (await run("wait", "ends")).stdout == "255\n"
+            assert "was restarted" in (await run("exec", "ends", "true", status=1)).stderr
+            for name, text in (("returns", "was restarted"), ("unused", "its command again")):
+                await until_logged(name, "started\n", 2)
+                assert text in (await run("exec", name, "true", status=255)).stderr
+                await run("exec", name, "true")

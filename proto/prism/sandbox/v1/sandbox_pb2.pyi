@@ -717,6 +717,7 @@ class StartCommand(_message.Message):
     READY_COMMAND_FIELD_NUMBER: _builtins.int
     READY_TIMEOUT_FIELD_NUMBER: _builtins.int
     ON_DEMAND_FIELD_NUMBER: _builtins.int
+    STATELESS_FIELD_NUMBER: _builtins.int
     ready_port: _builtins.int
     """The check passes when this TCP port accepts a connection."""
     ready_command: _builtins.str
@@ -724,6 +725,11 @@ class StartCommand(_message.Message):
     on_demand: _builtins.bool
     """At the first start of the sandbox, run the command only when the first exec or connection
     arrives. So a client can write files before the command reads them.
+    """
+    stateless: _builtins.bool
+    """A restart of the command is harmless: it keeps nothing in memory that clients need, and its
+    start overwrites no files that they have changed. With ON_NODE_LOSS_RESTORE, a recovery then
+    hides the restart. Otherwise each recovery fails one call with the reason SANDBOX_RESTORED.
     """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -741,10 +747,11 @@ class StartCommand(_message.Message):
         ready_command: _builtins.str = ...,
         ready_timeout: _duration_pb2.Duration | None = ...,
         on_demand: _builtins.bool = ...,
+        stateless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "on_demand", b"on_demand", "ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "on_demand", b"on_demand", "ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout", "stateless", b"stateless"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_ready_check: _TypeAlias = _typing.Literal["ready_port", "ready_command"]  # noqa: Y015
     _WhichOneofArgType_ready_check: _TypeAlias = _typing.Literal["ready_check", b"ready_check"]  # noqa: Y015
@@ -2756,8 +2763,8 @@ class ExecStart(_message.Message):
     it has the exit status. So an interrupted command can run again with other output.
     """
     restarts: _builtins.bool
-    """With ON_NODE_LOSS_RESTORE: like a start command, this one may start again after each recovery,
-    on the files of that time. Its loss is no error.
+    """With ON_NODE_LOSS_RESTORE: the command only keeps a container running, as `sleep infinity` does.
+    It may start again after each recovery, and its loss is no error.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -145,7 +145,7 @@ def test_equivalent_specs_are_stored_in_one_form() -> None:
         allow_dns=[{"name": "*.example.org", "protocol": sandbox_pb2.TRANSPORT_PROTOCOL_TCP}],
     )
     assert spec_proto(parse(given)).network == stored.network
-    main = Spec(start_command={"args": ["--port", "80"]})
+    main = Spec(start_command={"args": ["--port", "80"], "stateless": True})
     assert spec_proto(parse(main)).start_command == main.start_command
     # Outer directories come first.
     found = parse(volumes("a:/x/y/", "b://x/./", "a:/data")).volumes
