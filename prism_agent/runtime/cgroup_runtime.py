@@ -166,9 +166,16 @@ class CgroupRuntime(Runtime):
         )
         yield from secret_settings(disks.secrets, descriptors.add)
         yield from self._process_settings(record, descriptors)
-        yield f"hostname={record.wanted.name or record.sandbox_id}"
+        yield from self._name_settings(record)
         yield f"resolv={RESOLV_CONF}"
         yield from tree_settings(disks.image, self._base, descriptors.add)
+
+    def _name_settings(self, record: Record) -> Iterator[str]:
+        """Yield the settings for the host name. A restorable sandbox keeps its edits of /etc."""
+        yield f"hostname={record.wanted.name or record.sandbox_id}"
+        spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+        if spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE:
+            yield "keep-names=1"
 
     def _mount_settings(
         self,

@@ -16,7 +16,9 @@ from prism_formats.archive.reader import EXTENTS_MAX
 
 #: Files that the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker
 #: does. They are left out of layers, because the next sandbox or container needs other contents.
-SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+SANDBOX_SPECIFIC_PATHS: Final = frozenset(
+    {b"etc/hostname", b"etc/hosts", b"etc/resolv.conf", b"etc/.prism-names"}
+)
 #: Other file systems are mounted there.
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
 #: In an OCI layer, such a name removes a file of the lower layers.

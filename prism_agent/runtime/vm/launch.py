@@ -206,7 +206,7 @@ class Launch:
     def resume_settings(self) -> bytes:
         """Return the settings for a resumed guest (`guest/supervisor/src/vm/resuming.h`)."""
         keys = ("sandbox=", "hostname=", "resolv=", "processes=", "address=", "member=")
-        settings = [each for each in self.guest_settings if each.startswith(keys)]
+        settings = [it for it in self.guest_settings if it.startswith((*keys, "keep-names="))]
         settings.append(f"network6={qemu.NETWORK6}")
         return b"".join(os.fsencode(each) + b"\0" for each in settings) + self._secrets
 

@@ -404,7 +404,7 @@ class VmRuntime(CgroupRuntime):
             launch.add_private_network(namespace_path(directory), record.address)
         launch.guest_settings += (
             f"sandbox={record.sandbox_id}",
-            f"hostname={record.wanted.name or record.sandbox_id}",
+            *self._name_settings(record),
             f"shm={shared_memory_bytes(limits)}",
             f"processes={limits.processes_max}",
             f"open-files={limits.open_files_max}",

@@ -39,6 +39,10 @@
 #define CGROUPS_MAX 16
 #define ARGUMENTS_MAX 32
 #define LAST_CAPABILITY 63
+/* The file in /etc that says for which settings the name files were written. */
+#define NAMES_STAMP ".prism-names"
+
+bool keeps_names;
 
 struct bind {
     const char *path;
@@ -128,6 +132,8 @@ static int read_setting(const char *key, char *value)
         s->shm_bytes = value;
     else if (strcmp(key, "resolv") == 0)
         s->resolv = value;
+    else if (strcmp(key, "keep-names") == 0)
+        keeps_names = true;
     else if (strcmp(key, "program") == 0)
         s->program = value;
     else if (strcmp(key, "network") == 0)
@@ -203,9 +209,21 @@ static void write_file(int etc, const char *name, const char *text)
         close(fd);
 }
 
+/* Return whether the name files were written for these settings. */
+static bool has_stamp(int etc, const char *stamp)
+{
+    char found[512];
+    int fd = openat(etc, NAMES_STAMP, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
+    if (fd < 0)
+        return false;
+    ssize_t length = read(fd, found, sizeof found);
+    close(fd);
+    return length == (ssize_t)strlen(stamp) && memcmp(found, stamp, (size_t)length) == 0;
+}
+
 void write_names(const char *hostname, const char *resolv)
 {
-    char text[512];
+    char text[512], stamp[512];
     /* /etc may be a link. It must not lead to another file system, such as /proc, in which this
      * process finds its own descriptors. */
     struct open_how how = {.flags = O_PATH | O_DIRECTORY | O_CLOEXEC,
@@ -215,6 +233,14 @@ void write_names(const char *hostname, const char *resolv)
         launch_failed("/etc");
         return;
     }
+    /* A recovery does not always find the sandbox's own names: its first step has only the files of
+     * its image or snapshot. So the stamp decides. */
+    snprintf(stamp, sizeof stamp, "%s\n%s", hostname, resolv);
+    if (keeps_names && has_stamp(etc, stamp)) {
+        close(etc);
+        return;
+    }
+    unlinkat(etc, NAMES_STAMP, 0);
     /* The hostname is the first name on its own line, because `hostname -f` shows the first
      * name. */
     snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n",
@@ -223,6 +249,8 @@ void write_names(const char *hostname, const char *resolv)
     snprintf(text, sizeof text, "%s\n", hostname);
     write_file(etc, "hostname", text);
     write_file(etc, "resolv.conf", resolv);
+    if (keeps_names)
+        write_file(etc, NAMES_STAMP, stamp);
     close(etc);
 }
 

@@ -37,6 +37,7 @@
  *   device=PATH       device of the host …
  *   device-at=TEXT    … as set_device_place() describes it; may be repeated
  *   resolv=TEXT       content of /etc/resolv.conf
+ *   keep-names=1      see `keeps_names`
  *   argument=TEXT     argument of the supervisor; may be repeated
  *   program=PATH      a program that isolates the sandbox itself (runsc of gVisor). It is executed with
  *                     the arguments, instead of the supervisor. Its mount namespace is a copy of the
@@ -65,6 +66,7 @@
 #ifndef PRISM_CREATE_H
 #define PRISM_CREATE_H
 
+#include <stdbool.h>
 #include <sys/types.h>
 
 /* `users` is a descriptor of the sandbox's user namespace, and `first_id` its root on the host.
@@ -73,6 +75,8 @@ int create_sandbox(int users, uid_t first_id, int argc, char **argv);
 
 /* Pass each argument KEY=VALUE to a function, which returns 0 if it is valid. Returns an exit status. */
 int read_settings(int argc, char **argv, int (*take)(const char *key, char *value));
+/* Whether write_names() keeps the files that an earlier start has written for the same hostname. */
+extern bool keeps_names;
 /* Write /etc/hosts, /etc/hostname and /etc/resolv.conf, if that is possible. */
 void write_names(const char *hostname, const char *resolv);
 /* Install the seccomp program in a file. Returns 0 or -1. */

@@ -132,6 +132,8 @@ static int apply(const char *key, const char *value, int *disk)
         sandbox_id = value;
     else if (strcmp(key, "resolv") == 0)
         resolv = value;
+    else if (strcmp(key, "keep-names") == 0)
+        keeps_names = true;
     else if (strcmp(key, "shm") == 0)
         shm_bytes = value;
     else if (strcmp(key, "processes") == 0)

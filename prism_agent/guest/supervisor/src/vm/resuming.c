@@ -174,6 +174,7 @@ static int apply_settings(char *text, const char *end)
     struct outside outside = {0};
     int error = 0;
     remove_secrets();
+    keeps_names = false;
     for (char *key = text, *value, *next; !error && key < end && (value = strchr(key, '=')); key = next) {
         *value++ = 0;
         next = value + strlen(value) + 1;
@@ -184,6 +185,8 @@ static int apply_settings(char *text, const char *end)
             new_hostname = strdup(value);
         else if (strcmp(key, "resolv") == 0 && strcmp(value, resolv) != 0)
             new_resolv = strdup(value);
+        else if (strcmp(key, "keep-names") == 0)
+            keeps_names = true;
         else if (strcmp(key, "processes") == 0)
             error = write_at(programs_directory_fd, "pids.max", 0, value, strlen(value));
         else if (strcmp(key, "address") == 0)
