@@ -123,7 +123,9 @@ class SandboxHandle:
     orphans: tuple[list[str], ...] = ([MORE],)
     #: The monotonic time when that list was begun.
     orphans_listed_s: float = 0.0
-    #: In a restorable sandbox: some names in /dev/shm, as they were last listed.
+    #: The new files in /dev and the kinds of System V IPC that the same list has named.
+    memory_objects: tuple[str, ...] = ()
+    #: In a restorable sandbox: some paths in /dev/shm, as they were last listed.
     memory_files: tuple[str, ...] = (MORE,)
     #: The monotonic time when that list was begun.
     memory_files_listed_s: float = 0.0

@@ -55,6 +55,7 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     """
     handle.orphans = ()
     handle.orphans_listed_s = time.monotonic()
+    handle.memory_objects = ()
     handle.memory_files = ()
     handle.memory_files_listed_s = time.monotonic()
     await _make_directories(handle)

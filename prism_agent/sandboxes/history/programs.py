@@ -1,7 +1,8 @@
 """Names the programs of a sandbox that its next start would not bring back.
 
 These are its running execs, and the orphans that ended execs have left. Only orphans cost anything
-to find, and the supervisor says with each exit status whether there are any.
+to find, and the supervisor says with each exit status whether there are any. It does the
+same for System V IPC and for new files in /dev, and the list of processes names those too.
 
 Only a running sandbox can be asked. So the lists are also updated before a pause and before a stop.
 
@@ -44,6 +45,7 @@ _ORPHANS_MAX: Final = 64
 #: The directory whose files are in memory.
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
 _LINE: Final = re.compile(rb"^(\d{1,9}) (\d{1,9}) (\d{1,9}) ((?:[0-9a-f]{2})*+)$", re.MULTILINE)
+_OBJECT_LINE: Final = re.compile(rb"^object ((?:[0-9a-f]{2}){1,300}+)$", re.MULTILINE)
 
 
 class _Process(NamedTuple):
@@ -74,12 +76,16 @@ async def find_programs(handle: SandboxHandle) -> Programs:
 async def find_memory_files(
     handle: SandboxHandle, runtimes: Mapping[str, Runtime], changed_s: float
 ) -> list[str]:
-    """Return the names in /dev/shm, which a call may have changed up to this monotonic time."""
+    """Return the objects in memory, which a call may have changed up to this monotonic time.
+
+    Each is a path or a description. Call `find_programs` first, because it lists some of them.
+    """
     if handle.record.phase is Phase.READY or changed_s > handle.memory_files_listed_s:
         await _update_memory_files(handle, runtimes)
-    if changed_s > handle.memory_files_listed_s and MORE not in handle.memory_files:
-        return [*handle.memory_files, MORE]
-    return [*handle.memory_files]
+    found = [*handle.memory_objects, *handle.memory_files]
+    if changed_s > handle.memory_files_listed_s and MORE not in found:
+        found.append(MORE)
+    return found
 
 
 async def update_losses(handle: SandboxHandle, runtimes: Mapping[str, Runtime]) -> None:
@@ -94,7 +100,7 @@ async def _update_memory_files(handle: SandboxHandle, runtimes: Mapping[str, Run
         began_s = time.monotonic()
         names = await _list_memory_files(handle, runtimes)
         if names is not None and began_s >= handle.memory_files_listed_s:
-            handle.memory_files = tuple(names)
+            handle.memory_files = tuple(f"{_SHARED_MEMORY}/{it}" for it in names)
             handle.memory_files_listed_s = began_s
 
 
@@ -125,21 +131,23 @@ async def _list_memory_files(
 
 
 async def _update_orphans(handle: SandboxHandle) -> None:
-    """Set `handle.orphans`. The sandbox must not be frozen."""
+    """Set `handle.orphans` and `handle.memory_objects`. The sandbox must not be frozen."""
     began_s = time.monotonic()
     if (execs := handle.execs_or_none) is None or not execs.has_orphans:
         handle.orphans = ()
+        handle.memory_objects = ()
         handle.orphans_listed_s = began_s
         return
-    processes, is_complete = await _list_processes(execs)
+    processes, objects, is_complete = await _list_processes(execs)
     found = _orphans(handle, processes)
     if any(is_script(it) and it not in handle.orphans for it in found):
         await asyncio.sleep(_EXECUTE_S)
-        processes, is_complete = await _list_processes(execs)
+        processes, objects, is_complete = await _list_processes(execs)
         found = _orphans(handle, processes)
     if not is_complete:
         found = [*(it for it in found or handle.orphans if it != [MORE]), [MORE]]
     handle.orphans = tuple(found)
+    handle.memory_objects = objects
     handle.orphans_listed_s = began_s
 
 
@@ -173,10 +181,12 @@ def _limit(commands: list[list[str]]) -> list[list[str]]:
     return unique if len(unique) <= _ORPHANS_MAX else [*unique[:_ORPHANS_MAX], [MORE]]
 
 
-async def _list_processes(execs: ExecManager) -> tuple[list[_Process], bool]:
-    """Return the processes that the sandbox claims to have, and whether these are all."""
+async def _list_processes(execs: ExecManager) -> tuple[list[_Process], tuple[str, ...], bool]:
+    """Return the processes and objects that a sandbox claims to have, and whether these are all."""
     data, is_whole = await _run_lister(execs, _LIST_S)
-    return [_parse(*it) for it in _LINE.findall(data)], is_whole
+    names = _OBJECT_LINE.findall(data)[:_ORPHANS_MAX]
+    objects = tuple(bytes.fromhex(it.decode()).decode(errors="replace") for it in names)
+    return [_parse(*it) for it in _LINE.findall(data)], objects, is_whole
 
 
 async def _run_lister(execs: ExecManager, timeout_s: float, *arguments: str) -> tuple[bytes, bool]:

@@ -32,4 +32,4 @@ async def files_in_memory_are_named(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     await sandbox.exec("touch /dev/shm/cache")
     await fault()
-    await fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `cache`")
+    await fails(sandbox, sandbox.exec("true"), "are gone: `/dev/shm/cache`")

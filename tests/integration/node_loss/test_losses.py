@@ -238,4 +238,4 @@ async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
         await lab.strike("drain")
         await plain.exec("true")
         await fails(with_server, with_server.exec("true"), "`sleep 600`")
-        await fails(with_cache, with_cache.exec("true"), "/dev/shm are gone: `cache`")
+        await fails(with_cache, with_cache.exec("true"), "are gone: `/dev/shm/cache`")

@@ -268,7 +268,7 @@ async def test_files_in_memory_are_named_under_gvisor(tmp_path: Path, slack: int
         files = f"for n in $(seq 30); do : > /dev/shm/{'x' * 200}$n; done"
         await sandbox.exec(f"{files}; head -c 65536 /dev/zero")
         await fault()
-        await fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `xxx")
+        await fails(sandbox, sandbox.exec("true"), "are gone: `/dev/shm/xxx")
 
     async with run_lab(tmp_path, slack, flags=["--runtime=gvisor"]) as lab:
         await _share_a_fault(lab, files_in_memory_are_named, nothing_is_lost, the_list_comes_late)

@@ -98,6 +98,7 @@ class Recording:
             restored_epoch=sandbox.restored_epoch,
         )
         handle: Any = Fake(
+            memory_objects=(),
             memory_files=(),
             memory_files_listed_s=math.inf,
             record=record,

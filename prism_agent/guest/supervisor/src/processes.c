@@ -211,7 +211,7 @@ static void record_exit(struct exec *exec, int status)
         header->reason = REASON_NONE;
     exec->pid = 0;
     exec->deadline_ns = 0;
-    header->has_orphans = has_orphans();
+    header->has_orphans = has_orphans() || has_objects();
     header->exit_ns = now_ns(CLOCK_REALTIME);
     header->signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
     header->exit_code = header->signal ? 128 + header->signal : WEXITSTATUS(status);

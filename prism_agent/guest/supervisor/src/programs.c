@@ -3,9 +3,13 @@
 
 #include <dirent.h>
 #include <fcntl.h>
+#include <linux/limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/msg.h>
+#include <sys/sem.h>
+#include <sys/shm.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -14,6 +18,13 @@
 
 /* The list must fit into the smallest ring. */
 #define LIST_BYTES_MAX (RING_BYTES_MIN / 2)
+/* The supervisor reads /dev itself, so programs must not be able to make that slow. */
+#define DEV_ENTRIES_MAX 1024
+/* A message shows no more objects than this. */
+#define OBJECTS_MAX 16
+
+/* The names in /dev at the start of the sandbox, except for devices. Each stands between slashes. */
+static char first_names[4096] = "/";
 
 /* Read the beginning of a file in /proc/PID, and append a NUL. Returns the length, or -1. */
 static ssize_t read_proc(const char *pid, const char *name, char *text, size_t size)
@@ -34,6 +45,70 @@ static bool is_exec(pid_t pid)
         if (execs[i].used && execs[i].pid == pid)
             return true;
     return false;
+}
+
+static bool is_device(const struct dirent *entry)
+{
+    return entry->d_type == DT_CHR || entry->d_type == DT_BLK;
+}
+
+void remember_dev(void)
+{
+    size_t length = 1;
+    DIR *directory = opendir("/dev");
+    for (struct dirent *entry; directory && (entry = readdir(directory));)
+        if (!is_device(entry) && length + strlen(entry->d_name) + 2 <= sizeof first_names)
+            length += (size_t)sprintf(first_names + length, "%s/", entry->d_name);
+    if (directory)
+        closedir(directory);
+}
+
+/* Count an object in memory, and write its line of EXEC_LIST if that is wanted. Returns 1. */
+static int add_object(bool prints, const char *prefix, const char *name)
+{
+    char text[NAME_MAX + 8];
+    if (prints) {
+        snprintf(text, sizeof text, "%s%s", prefix, name);
+        printf("object ");
+        for (const char *next = text; *next; next++)
+            printf("%02x", (unsigned char)*next);
+        putchar('\n');
+    }
+    return 1;
+}
+
+/* Count the new files in /dev, and the kinds of System V IPC that are in use. */
+static int find_objects(bool prints)
+{
+    char name[NAME_MAX + 3];
+    struct shm_info memory = {0};
+    struct seminfo semaphores = {0};
+    struct msginfo queues = {0};
+    int count = 0, entries = 0;
+    if (shmctl(0, SHM_INFO, (struct shmid_ds *)&memory) >= 0 && memory.used_ids > 0)
+        count += add_object(prints, "System V ", "shared memory");
+    if (semctl(0, 0, SEM_INFO, &semaphores) >= 0 && semaphores.semusz > 0)
+        count += add_object(prints, "System V ", "semaphores");
+    if (msgctl(0, MSG_INFO, (struct msqid_ds *)&queues) >= 0 && queues.msgpool > 0)
+        count += add_object(prints, "System V ", "message queues");
+    DIR *directory = opendir("/dev");
+    for (struct dirent *entry; directory && count < OBJECTS_MAX && (entry = readdir(directory));) {
+        if (++entries > DEV_ENTRIES_MAX) {
+            count += add_object(prints, "files in ", "/dev");
+            break;
+        }
+        snprintf(name, sizeof name, "/%s/", entry->d_name);
+        if (!is_device(entry) && !strstr(first_names, name))
+            count += add_object(prints, "/dev/", entry->d_name);
+    }
+    if (directory)
+        closedir(directory);
+    return count;
+}
+
+bool has_objects(void)
+{
+    return find_objects(false) > 0;
 }
 
 bool has_orphans(void)
@@ -63,6 +138,7 @@ void list_processes(void)
 {
     char own[LIST_ARGV_BYTES + 1], argv[sizeof own], stat[512];
     ssize_t own_length = read_proc("self", "cmdline", own, sizeof own), total = 0;
+    find_objects(true);
     DIR *directory = opendir("/proc");
     for (struct dirent *entry; directory && total < LIST_BYTES_MAX && (entry = readdir(directory));) {
         int pid = atoi(entry->d_name), parent, session;

@@ -116,7 +116,8 @@ enum exec_flag {
      * REMOVED. So a short exec needs one message in each direction. Since version 3. */
     EXEC_QUIET = 64,
     /* Execute no program, but write a line for each process: its pid, parent and session, and its
-     * arguments in hexadecimal. Exit status 0 means that the list is complete. With an argument,
+     * arguments in hexadecimal. A line "object NAME", also in hexadecimal, names a new file in /dev
+     * or a kind of System V IPC. Exit status 0 means that the list is complete. With an argument,
      * write the first names in that directory instead, each with a NUL. Since version 5. */
     EXEC_LIST = 4096,
 };
@@ -200,7 +201,7 @@ struct ring_header {
     int16_t waits_for_space; /* the disk has no space for the next output */
     int32_t pid;    /* inside the sandbox */
     uint64_t end;
-    uint64_t has_orphans; /* at the exit, processes may have run whose parents had ended */
+    uint64_t has_orphans; /* at the exit, EXEC_LIST may have found orphaned processes, or objects */
 };
 
 enum output_stream { STREAM_STDOUT = 1, STREAM_STDERR = 2 };

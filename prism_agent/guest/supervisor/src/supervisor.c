@@ -53,6 +53,7 @@
 #include "launcher/wait.h"
 #include "output.h"
 #include "processes.h"
+#include "programs.h"
 #include "rate.h"
 #include "forward.h"
 #include "gvisor.h"
@@ -240,6 +241,7 @@ static bool prepare(void)
     sigaddset(&handled, SIGTERM);
     sigprocmask(SIG_SETMASK, &handled, NULL);
     signal(SIGPIPE, SIG_IGN);
+    remember_dev();
     signal_fd = signalfd(-1, &handled, SFD_CLOEXEC | SFD_NONBLOCK);
     epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     return signal_fd >= 0 && epoll_fd >= 0 && watch(signal_fd, SOURCE_SIGNAL, 0, EPOLLIN);
