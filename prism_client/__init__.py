@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from prism_client.aio.results import DataUnavailableError as DataUnavailableError
     from prism_client.aio.results import ExecError as ExecError
     from prism_client.aio.results import ExecTimeoutError as ExecTimeoutError
+    from prism_client.aio.results import LeaseExpiredError as LeaseExpiredError
     from prism_client.aio.results import Output as Output
     from prism_client.aio.results import Result as Result
     from prism_client.aio.results import Usage as Usage
@@ -101,7 +102,7 @@ _MODULES = {
         "WarmedImage"
     ),
     "prism_client.aio.results": (
-        "DataUnavailableError ExecError ExecTimeoutError Output Result Usage"
+        "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output Result Usage"
     ),
     "prism_client.aio.grading": "Submission SubmissionError",
     "prism_client.aio.histories": "AsyncHistories AsyncStep",

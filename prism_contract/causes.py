@@ -20,10 +20,12 @@ DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
 #: Metadata key of a HISTORY_UNREACHABLE error: a node could not load the history's base snapshot.
 BASE_UNAVAILABLE: Final = "base_unavailable"
+#: The reason of a command that has failed after it was held up, because its node had no lease.
+LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 #: The reasons for which a node ends the programs of a restorable sandbox without recording their
 #: last changes. The sandbox then goes on from its history.
 CUT_OFF: Final = frozenset(
-    {"LEASE_EXPIRED", "NODE_REBOOTED", "PROCESS_LOST", "NODE_DRAINED", HISTORY_UNREACHABLE}
+    {LEASE_EXPIRED, "NODE_REBOOTED", "PROCESS_LOST", "NODE_DRAINED", HISTORY_UNREACHABLE}
 )
 #: The reason of a command that has used more than its `cpu_time`.
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"

@@ -101,7 +101,10 @@ class NodeLease:
         self._lease_until_s = max(sent_s + self.lease_s, self._lease_until_s or 0.0)
         self._sandboxes.renew_lease(self._lease_until_s)
         self.update()
-        self._data.state.lease_until_s = time.time() + (self._lease_until_s - time.monotonic())
+        # Without the assignments, the next agent process must not answer for sandboxes that have
+        # run on here while they have moved to another node.
+        if not self._fenced:
+            self._data.state.lease_until_s = time.time() + (self._lease_until_s - time.monotonic())
         try:
             self._data.save(durable=False)
         except OSError as error:

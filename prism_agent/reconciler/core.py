@@ -560,9 +560,14 @@ class Reconciler(Transitions):
             sandbox.message = "it had to leave its node before its calls had ended"
         return [self._stop(sandbox)]
 
-    def lease_expired(self) -> list[Action]:
-        """Freeze the sandboxes that the leader may start on another node, and hold their starts."""
+    def lease_expired(self, isolated: Iterable[str] = ()) -> list[Action]:
+        """Freeze the sandboxes that the leader may start on another node, and hold their starts.
+
+        Args:
+            isolated: The IDs of READY sandboxes that nobody outside can observe. They run on.
+        """
         self.fenced = True
+        self.unfrozen.update(isolated)
         actions: list[Action] = []
         for sandbox_id, sandbox in sorted(self.sandboxes.items()):
             actions += self._freeze_if_fenced(sandbox)
@@ -578,11 +583,14 @@ class Reconciler(Transitions):
         self._awaiting_lease.clear()
         actions = self._start_next()
         for _, sandbox in sorted(self.sandboxes.items()):
-            if sandbox.wanted.reschedules and sandbox.phase is Phase.PAUSED:
+            is_paused = sandbox.wanted.reschedules and sandbox.phase is Phase.PAUSED
+            has_run_on = sandbox.sandbox_id in self.unfrozen and sandbox.phase is Phase.READY
+            if is_paused or has_run_on:
                 actions += self._converge(sandbox, sandbox.wanted)
+        self.unfrozen.clear()
         return actions
 
     def _freeze_if_fenced(self, sandbox: Sandbox) -> list[Action]:
-        if sandbox.phase is Phase.READY and self.is_fenced(sandbox.wanted):
+        if self._must_freeze(sandbox):
             return [self._pause(sandbox, by_node=True)]
         return []

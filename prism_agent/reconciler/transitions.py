@@ -89,6 +89,9 @@ class Transitions:
     starts_max: int
     fenced: bool = field(default=False, kw_only=True)
     sandboxes: dict[str, Sandbox] = field(default_factory=dict, init=False)
+    #: The IDs of the sandboxes that run on without a lease, because nobody outside can observe
+    #: them. Invariant: empty unless `fenced`.
+    unfrozen: set[str] = field(default_factory=set, init=False)
     #: Invariant: together, these two hold exactly the IDs of the sandboxes that are QUEUED.
     _queue: StartQueue = field(default_factory=StartQueue, init=False)
     _awaiting_lease: set[str] = field(default_factory=set, init=False)
@@ -98,8 +101,12 @@ class Transitions:
     _slow_starts: set[str] = field(default_factory=set, init=False)
 
     def is_fenced(self, wanted: WantedSandbox) -> bool:
-        """Return whether a sandbox must run nothing now, because it may run on another node."""
+        """Return whether a sandbox may run on another node, so it must begin nothing here."""
         return self.fenced and wanted.reschedules
+
+    def _must_freeze(self, sandbox: Sandbox) -> bool:
+        is_observable = sandbox.phase is Phase.READY and sandbox.sandbox_id not in self.unfrozen
+        return is_observable and self.is_fenced(sandbox.wanted)
 
     def _dequeue(self, sandbox_id: str) -> None:
         if sandbox_id in self._awaiting_lease:
@@ -143,9 +150,10 @@ class Transitions:
         if sandbox.wanted.desired is not Desired.SAVED and sandbox.wanted.departure is None:
             return self._stop(sandbox)
         # A save and a departure let the programs run for a while, so they need the lease.
+        if self._must_freeze(sandbox):
+            return self._pause(sandbox, by_node=True)
         if self.is_fenced(sandbox.wanted):
-            is_running = sandbox.phase is Phase.READY
-            return self._pause(sandbox, by_node=True) if is_running else Report(sandbox.sandbox_id)
+            return Report(sandbox.sandbox_id)
         if sandbox.is_frozen:
             return self._resume(sandbox)
         if sandbox.wanted.departure is not None:
@@ -203,6 +211,8 @@ class Transitions:
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken. Tests call this after each step."""
+        if self.unfrozen and not self.fenced:
+            raise AssertionError(f"{self.unfrozen} run without a lease, but the node has one")
         queued = [key for key, each in self.sandboxes.items() if each.phase is Phase.QUEUED]
         if sorted(queued) != sorted((*self._queue, *self._awaiting_lease)):
             raise AssertionError(f"{queued} are QUEUED, but the queue holds {list(self._queue)}")

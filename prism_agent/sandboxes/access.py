@@ -265,6 +265,7 @@ class SandboxAccess:
     @contextlib.asynccontextmanager
     async def listen(self, sandbox_id: str, port: int) -> AsyncIterator[Listener]:
         """Listen on a port of a sandbox: at once if it runs, and otherwise as soon as it does."""
+        await self._state.fence.keep_isolated(sandbox_id)
         handle = self._find(sandbox_id, None)
         self._check_room(LISTENERS, sandbox_id, lambda each: len(each.connections.listeners))
         with contextlib.closing(Listener(handle, port)) as listener:
@@ -399,8 +400,9 @@ class SandboxAccess:
         loop_turns.charge_to(sandbox.wanted.project)
         if phases is not None and sandbox.phase is Phase.DELETING:
             raise SandboxGoneError(f"sandbox {sandbox_id} was deleted")
-        if phases is not None and sandbox.is_frozen:
-            raise SandboxSavedError(f"sandbox {sandbox_id} is frozen until its node has a lease")
+        runs_on = sandbox.phase is Phase.READY and self.reconciler.is_fenced(sandbox.wanted)
+        if phases is not None and (sandbox.is_frozen or runs_on):
+            raise SandboxSavedError(f"sandbox {sandbox_id} waits until its node has a lease")
         if handle is None or (phases is not None and sandbox.phase not in phases):
             raise WrongStateError(
                 f"sandbox {sandbox_id} is {sandbox.phase.value}, not ready"

@@ -30,6 +30,8 @@ class DepartureHandler:
     async def _wait(self, sandbox_id: str) -> None:
         state = self._state
         while (sandbox := state.reconciler.sandboxes.get(sandbox_id)) and sandbox.can_depart:
+            if state.reconciler.is_fenced(sandbox.wanted):
+                break  # the reconciler repeats the action when the node has a lease
             handle = state.handles[sandbox_id]
             is_busy = _is_busy(handle)
             is_late = sandbox.wanted.departure is Departure.NOW

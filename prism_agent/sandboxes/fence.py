@@ -4,16 +4,47 @@ import math
 import time
 from typing import Final
 
+from prism.sandbox.v1 import sandbox_pb2
+
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.leases import Leases
 from prism_contract.causes import CUT_OFF
+from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.errors import SandboxGoneError
 from prism_daemon_base.notifier import Notifier
 
 _ENDED: Final = frozenset({Phase.STOPPED, Phase.FAILED})
 _DELETED: Final = frozenset({Phase.DELETING, Phase.DELETED})
+#: The fields of a spec that give programs no way out of their sandbox. Any other field counts as
+#: one, such as `volumes`, `devices`, and each new field until it is listed here.
+_ISOLATED_FIELDS: Final = frozenset(
+    {
+        "image", "limits", "env", "labels", "ttl", "idle_timeout", "runtime", "on_node_loss",
+        "default_on_node_loss", "unprotected_reason", "priority", "node_selector", "start_command",
+        "mounts", "secrets", "on_preemption", "privileged", "without_memory", "history", "parent",
+        "history_output_bytes", "mark_port", "repeat_with_network", "reset",
+    }
+)  # fmt: skip
+
+
+def is_isolated(handle: SandboxHandle) -> bool:
+    """Return whether a sandbox runs, and only the answers that its gate holds can show that."""
+    spec = handle.spec
+    if spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE:
+        return False
+    if handle.record.phase is not Phase.READY or handle.running is None:
+        return False
+    fields = {field.name for field, _ in spec.ListFields()} - _ISOLATED_FIELDS
+    if spec.network in (sandbox_pb2.Network(), sandbox_pb2.Network(mode="NETWORK_MODE_NONE")):
+        fields.discard("network")
+    if spec.downloads and owned_downloads(spec.downloads).mode is Mode.DIRECT:
+        fields.discard("downloads")
+    # The spec can be newer than the network that is in force.
+    may_have_network = handle.is_resizing or handle.record.device
+    reverse_forwards = handle.connections.listeners.keys() - {spec.mark_port}
+    return not (fields or may_have_network or reverse_forwards or handle.connections.forwards)
 
 
 class Fence:
@@ -47,6 +78,11 @@ class Fence:
                 return
             await self.changed.wait()
         raise SandboxGoneError("the sandbox ended before the answer to this call")
+
+    async def keep_isolated(self, sandbox_id: str) -> None:
+        """Wait while a sandbox runs without a lease. Call this before you open a way out of it."""
+        while sandbox_id in self._reconciler.unfrozen:
+            await self.changed.wait()
 
     def since_outage_s(self) -> float:
         """Return for how long this node has had a lease without a break, and no stall."""

@@ -1,9 +1,10 @@
 """Passes the lease of the node on to the supervisors of its sandboxes."""
 
+import contextlib
 import math
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, Protocol
 
 from prism_agent import limits
@@ -40,6 +41,9 @@ class Leases:
         self._renewed_until_s: float | None = None
         #: The monotonic time of the last renewal that came after the end of the lease.
         self._late_renewal_s = -math.inf
+        #: The IDs of the sandboxes whose supervisors have no lease until `end_suspension`.
+        self._suspended: set[str] = set()
+        self._suspension = contextlib.ExitStack()
 
     @property
     def _until_s(self) -> float | None:
@@ -99,6 +103,20 @@ class Leases:
         if handle.record.phase is not Phase.PAUSED:
             execs.link.set_lease(left_s)
 
+    def suspend(self, handles: Iterable[SandboxHandle]) -> None:
+        """Let sandboxes run on after the node's lease. Nobody outside may observe them."""
+        for handle in handles:
+            self._suspended.add(handle.record.sandbox_id)
+            self._suspension.enter_context(handle.execs.without_clients())
+            handle.execs.link.set_lease(0)
+
+    def end_suspension(self) -> None:
+        """Give these sandboxes a lease again, before anybody can observe them."""
+        self._suspension.close()
+        while self._suspended:
+            if (handle := self._handles.get(self._suspended.pop())) is not None:
+                self.extend(handle)
+
     def has_expired(self, record: Record) -> bool:
         """Return whether a sandbox has a lease, and that lease has ended."""
         is_over = self._until_s is not None and time.monotonic() >= self._until_s
@@ -112,6 +130,8 @@ class Leases:
     def left_s(self, record: Record) -> float | None:
         """Return how long a sandbox may run without its agent; None means that it has no lease."""
         if not record.wanted.reschedules or self._until_s is None:
+            return None
+        if record.sandbox_id in self._suspended:
             return None
         # The grace time lets the agent freeze the sandbox first.
         left_s = self._until_s - time.monotonic() + limits.LEASE_GRACE_S

@@ -54,6 +54,7 @@ from prism_agent.sandboxes.departure import DepartureHandler
 from prism_agent.sandboxes.disk_guard import DiskGuard
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
+from prism_agent.sandboxes.fence import is_isolated
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.leases import Keeper
@@ -293,13 +294,16 @@ class SandboxManager:
         self.perform(actions)
 
     def lease_expired(self) -> None:
-        """Freeze the sandboxes that the leader may start on another node."""
-        self.perform(self.reconciler.lease_expired())
+        """Freeze the sandboxes that the leader may start elsewhere, unless they are isolated."""
+        isolated = {key: it for key, it in self._state.handles.items() if is_isolated(it)}
+        self._leases.suspend(isolated.values())
+        self.perform(self.reconciler.lease_expired(isolated))
 
     def lease_regained(self) -> None:
         """Thaw the sandboxes that this node still owns."""
         if self.reconciler.fenced:
             self._state.fence.regained_s = time.monotonic()
+        self._leases.end_suspension()
         self.perform(self.reconciler.lease_regained())
 
     def use_keeper(self, keeper: Keeper) -> None:

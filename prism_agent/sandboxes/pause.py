@@ -58,6 +58,8 @@ class PauseHandler:
                 # The supervisor reads this message when it is thawed. It removes the lease: a
                 # frozen sandbox runs nothing, however long it is paused.
                 handle.execs.link.set_lease(0)
+                if record.is_paused_by_node:
+                    handle.execs.mark_frozen()
                 state.perform(state.reconciler.paused(record.sandbox_id))
 
     async def _resume(self, handle: SandboxHandle, paused_s: float) -> None:

@@ -37,6 +37,7 @@ class ResizeHandler:
         """
         state = self._state
         record = handle.record
+        await state.fence.keep_isolated(record.sandbox_id)  # the spec can give it a network
         while self._is_wanted(handle, spec):
             try:
                 await self._histories.before_opening(record.sandbox_id)

@@ -412,6 +412,8 @@ class Container:
                 self.error = start_errors.explain_exit(start, received.reason, report)
             elif received.reason in ("SANDBOX_ENDED", "DATA_UNAVAILABLE") and self.exit_code:
                 await self._record_lost(f"{received.reason}: {await box.handle.explain()}")
+            elif received.reason == "LEASE_EXPIRED":
+                await self._record_lost("LEASE_EXPIRED: an outage of the cluster has held it up")
         except PrismError as error:
             if error.reason == SandboxRestoredError.reason:
                 self._unreported_loss = f"Prism has ended the container: {error.message}"

@@ -45,6 +45,8 @@ EXPLANATIONS: Final = {
     "--memory",
     "DATA_UNAVAILABLE": "files of the image could not be read while it ran; see prismctl sandbox "
     "explain (DATA_UNAVAILABLE: the cluster has caused this, so try again in a new sandbox)",
+    "LEASE_EXPIRED": "failed after it was held up, because its node could not reach the control "
+    "plane (LEASE_EXPIRED: the cluster has caused this, so try again)",
     "TIMEOUT": "killed, because the time of --timeout has passed",
     "NODE_OVERLOADED": "killed, because the time of --timeout has passed while it waited for a CPU "
     "(NODE_OVERLOADED: the cluster has caused this, so try again, or use --reserved-cpu)",

@@ -10,6 +10,7 @@ from prism_client.hints import HintsMixin
 from prism_contract.causes import (
     CPU_TIME_EXCEEDED,
     DATA_UNAVAILABLE,
+    LEASE_EXPIRED,
     NODE_OVERLOADED,
     TIMEOUT_REASONS,
     explain_unavailable_data,
@@ -114,9 +115,10 @@ class Result(HintsMixin):
         stderr_bytes: Standard error.
         signal: Number of the signal that ended the command; otherwise 0.
         reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, CPU_TIME_EXCEEDED, NOT_FOUND,
-            NOT_EXECUTABLE or DISCONNECTED. Two more are faults of the cluster. NODE_OVERLOADED is a
-            timeout that the node's load has caused. DATA_UNAVAILABLE can come with any exit status:
-            files of the image could not be read while the command ran. Otherwise empty.
+            NOT_EXECUTABLE or DISCONNECTED. Three more are faults of the cluster. NODE_OVERLOADED is
+            a timeout that the node's load has caused. DATA_UNAVAILABLE can come with any exit
+            status: files of the image could not be read while the command ran. LEASE_EXPIRED: the
+            command has failed after an outage had held it up. Otherwise empty.
         is_truncated: Whether the beginning of the output is missing, because there was more than
             the limit.
         step: The number of its step in the history of the sandbox; None if there is no history.
@@ -210,3 +212,31 @@ class DataUnavailableError(ClientError):
         super().__init__(f"files of the image could not be read, and {describe_failure(result)}")
         self.result = result
         explain_unavailable_data(self)
+
+
+class LeaseExpiredError(ClientError):
+    """A command failed after it was held up, because its node could not reach the control plane.
+
+    The cluster has caused this. For example, `timeout 45 pytest` fails after a freeze of a minute.
+
+    Attributes:
+        result: How the command ended, with its output.
+    """
+
+    reason = LEASE_EXPIRED
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(
+            f"an outage of the cluster has held up a command, and {describe_failure(result)}; "
+            "try again in a new sandbox",
+            metadata={"cause": LEASE_EXPIRED, "retry": RECREATE},
+        )
+        self.result = result
+
+
+def check_cluster_faults(result: Result) -> None:
+    """Raise `DataUnavailableError` or `LeaseExpiredError` if a command has failed for that."""
+    if result.reason == DATA_UNAVAILABLE and result.exit_code:
+        raise DataUnavailableError(result)
+    if result.reason == LEASE_EXPIRED:
+        raise LeaseExpiredError(result)

@@ -44,10 +44,10 @@ from prism_client.aio.options import (
     to_seconds,
 )
 from prism_client.aio.results import (
-    DataUnavailableError,
     ExecError,
     Result,
     Usage,
+    check_cluster_faults,
     check_time_limits,
     describe_failure,
 )
@@ -231,6 +231,7 @@ class AsyncSandbox(HintsMixin):
             ExecError: The exit status is not 0, and `check` is set.
             DataUnavailableError: The exit status is not 0, and files of the image could not be read
                 while the command ran.
+            LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
             SandboxGoneError: The sandbox ended during the command.
         """
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
@@ -258,8 +259,7 @@ class AsyncSandbox(HintsMixin):
         except BaseException as error:
             await process.__aexit__(type(error), error, None)
             raise
-        if result.reason == DataUnavailableError.reason and result.exit_code:
-            raise DataUnavailableError(result)
+        check_cluster_faults(result)
         check_time_limits(result, timeout_s)
         if check and result.exit_code:
             raise ExecError(describe_failure(result), result)

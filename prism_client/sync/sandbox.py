@@ -154,6 +154,7 @@ class Sandbox(HintsMixin):
             ExecError: The exit status is not 0, and `check` is set.
             DataUnavailableError: The exit status is not 0, and files of the image could not be read
                 while the command ran.
+            LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
             SandboxGoneError: The sandbox ended during the command.
         """
         return run(

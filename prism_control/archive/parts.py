@@ -10,7 +10,7 @@ import zstandard
 from prism.agent.v1.steps_pb2 import StreamSummary
 from prism.sandbox.v1.sandbox_pb2 import SandboxSpec
 
-from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.causes import DATA_UNAVAILABLE, LEASE_EXPIRED
 from prism_contract.limits import MIB
 from prism_control.state.histories import HistoryRow
 
@@ -140,6 +140,8 @@ def _add_stream(facts: Facts, stream: StreamSummary) -> None:
         facts.cpu_us += stream.cpu_us
         facts.peak_memory_bytes = max(facts.peak_memory_bytes, stream.peak_memory_bytes)
         facts.cluster_fault = facts.cluster_fault or DATA_UNAVAILABLE * stream.lacked_data
+        if stream.lacked_lease and not facts.cluster_fault:
+            facts.cluster_fault = LEASE_EXPIRED
 
 
 @functools.lru_cache(16)

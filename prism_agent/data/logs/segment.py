@@ -55,6 +55,8 @@ LACKS_TEXT: Final = 1 << 8
 LACKED_DATA: Final = 1 << 9
 #: The step records that a caller was told of a loss.
 NOTICE: Final = 1 << 10
+#: The command has ended with the reason LEASE_EXPIRED.
+LACKED_LEASE: Final = 1 << 11
 #: A start with files that are not those of a step of the same sandbox. Diffs compare with it.
 IS_ORIGIN: Final = 1 << 14
 #: With `HAS_FILES`: some directories are left out. Diffs work, but nothing can start from the step.

@@ -132,6 +132,7 @@ def _count(entries: Sequence[Entry], unfit: set[int]) -> steps_pb2.StreamSummary
         cpu_us=min(sum(it.cpu_us for it in entries), AMOUNT_MAX),
         peak_memory_bytes=min(max(it.peak_memory_bytes for it in entries), AMOUNT_MAX),
         lacked_data=any(it.flags & segment.LACKED_DATA for it in entries),
+        lacked_lease=any(it.flags & segment.LACKED_LEASE for it in entries),
         has_notice=any(it.flags & segment.NOTICE for it in entries),
         origin_step=max((it.number for it in entries if it.flags & segment.IS_ORIGIN), default=0),
         has_ended=bool(entries[-1].flags & segment.END),

@@ -25,7 +25,12 @@ from prism_agent.guest.supervisor.protocol import (
     State,
 )
 from prism_agent.sandboxes.execs.stdin import ExecInput
-from prism_contract.causes import CPU_TIME_EXCEEDED, DATA_UNAVAILABLE, NODE_OVERLOADED
+from prism_contract.causes import (
+    CPU_TIME_EXCEEDED,
+    DATA_UNAVAILABLE,
+    LEASE_EXPIRED,
+    NODE_OVERLOADED,
+)
 from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.notifier import NextChange
 
@@ -35,6 +40,8 @@ logger = logging.getLogger(__name__)
 VERSION: Final = 1
 #: The exit reason of an exec that ended because its sandbox was stopped.
 SANDBOX_ENDED: Final = "SANDBOX_ENDED"
+#: A window with less room than this counts as full: each piece of output needs a header too.
+_WINDOW_ROOM_BYTES: Final = 4096
 #: Records from a saved virtual machine are untrusted, so their numbers are limited to the range of
 #: the API's fields.
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -79,6 +86,8 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     out_of_memory: bool = False
     #: A read of the sandbox's image has failed while the exec ran.
     data_unavailable: bool = False
+    #: While its node had no lease, the exec was frozen, or may have waited for its client.
+    held_up: bool = False
     #: Kill the exec when it has had no client for some time.
     kill_on_disconnect: bool = False
     #: The exec was sent a SIGKILL because it had no client.
@@ -193,6 +202,14 @@ class Exec(NextChange):
         """Id of the first process inside the sandbox; 0 means that it has not started."""
         return self.header.pid if self.header else 0
 
+    def needs_client(self) -> bool:
+        """Return whether the exec takes input, or can write no more until a client has read."""
+        header = self.refresh()
+        if self.record.stdin or header is None or self.window < 0:
+            return self.record.stdin
+        # An adopted exec has at least its first window.
+        return header.head + _WINDOW_ROOM_BYTES > max(self.window, self.ring_bytes)
+
     def save(self) -> None:
         """Append the record to its file. The last complete one is valid."""
         encoded = msgspec.json.encode(self.record)
@@ -268,6 +285,8 @@ class Exec(NextChange):
             reason = DATA_UNAVAILABLE
         elif self.record.cpu_time_exceeded:
             reason = CPU_TIME_EXCEEDED
+        elif self.record.held_up and _may_fail_by_delay(header):
+            reason = LEASE_EXPIRED
         elif self.record.overloaded:
             reason = NODE_OVERLOADED
         status = sandbox_pb2.ExecExit(
@@ -327,6 +346,13 @@ class Exec(NextChange):
         if self.header is not None and self.header.state >= State.EXITED:
             set_time(info.end_time, self.header.exit_s)
         return info
+
+
+def _may_fail_by_delay(header: RingHeader) -> bool:
+    """Return whether an exec has failed, but not at its start or by a requested kill."""
+    if header.reason is Reason.NONE:
+        return header.exit_code != 0 and not header.killed
+    return header.reason is Reason.TIMEOUT
 
 
 def set_time(field: Timestamp, time_s: float) -> None:

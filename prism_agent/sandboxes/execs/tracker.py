@@ -1,10 +1,11 @@
 """Tracks the execs of one sandbox by the reports of its supervisor, until they end."""
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from signal import SIGKILL
 from typing import Final
@@ -100,6 +101,8 @@ class ExecTracker(ExecControl):
         self._oom_kills_seen = 0
         #: The context of the execs that name no user, if it cannot change while the sandbox runs.
         self._default_context: ExecContext | None = None
+        #: Whether the sandbox runs on while its node has no lease.
+        self._is_without_clients = False
         #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
         self.on_begin: Callable[[Exec], None] = lambda _: None
         self.on_end: Callable[[Exec], None] = lambda _: None
@@ -333,6 +336,35 @@ class ExecTracker(ExecControl):
         for exec_ in self._table.all():
             exec_.ring_path = self._ring_store.ring(exec_.record.number)
 
+    # ── while the node has no lease ──
+
+    def mark_frozen(self) -> None:
+        """Record that the node has frozen the running execs, so a failure is not their fault."""
+        self._mark_held_up(self._table.running())
+
+    @contextlib.contextmanager
+    def without_clients(self) -> Iterator[None]:
+        """Let the execs run on in a block in which no client can reach them.
+
+        The sandbox is not idle meanwhile. An exec that may have waited for its client counts as
+        frozen.
+        """
+        self._is_without_clients = True
+        try:
+            with self.activity.in_use():
+                yield
+        finally:
+            self._is_without_clients = False
+            self._mark_held_up([it for it in self._table.running() if it.needs_client()])
+
+    def _mark_held_up(self, execs: Iterable[Exec]) -> None:
+        for exec_ in list(execs):
+            if not (exec_.record.settled or exec_.record.held_up):
+                exec_.record.held_up = True
+                self._table.save(exec_)
+
+    # ── use ──
+
     @property
     def busy(self) -> bool:
         """Whether an exec runs, a client follows an exec, or another call is in progress."""
@@ -399,6 +431,7 @@ class ExecTracker(ExecControl):
             record.out_of_memory = oom_kills > record.oom_kills
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
         record.data_unavailable = bool(self._failed_read(record.start_time_s))
+        record.held_up |= self._is_without_clients and exec_.needs_client()
         # A program that handles the stop signal and exits normally does not count as interrupted.
         record.interrupted = (
             header.exit_s >= self._stop_s and header.exit_code >= _SIGNAL_EXIT_CODE_MIN

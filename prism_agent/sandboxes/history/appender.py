@@ -19,7 +19,7 @@ from prism_agent.sandboxes.execs.exec import Exec, set_time
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from prism_agent.sandboxes.history.results import result_of_exec
-from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.causes import DATA_UNAVAILABLE, LEASE_EXPIRED
 from prism_contract.image_names import step_name
 from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT, KIB
 from prism_daemon_base.programs import MORE, limit_programs
@@ -276,6 +276,8 @@ def _append(
         flags |= segment.HAS_PATHS
     if step.exit.reason == DATA_UNAVAILABLE:
         flags |= segment.LACKED_DATA
+    if step.exit.reason == LEASE_EXPIRED:
+        flags |= segment.LACKED_LEASE
     if step.kind == pb.STEP_KIND_NOTICE:
         flags |= segment.NOTICE
     now_ms = time.time_ns() // 1_000_000

@@ -9,6 +9,7 @@ from harbor.environments.base import ExecResult, OutputCallback
 
 from prism_client import AsyncExec, AsyncSandbox, DataUnavailableError, Usage
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting
+from prism_client.aio.results import check_cluster_faults
 
 
 class MeasuredResult(ExecResult):
@@ -35,6 +36,7 @@ async def run_command(
     Raises:
         RuntimeError: The command takes longer than `timeout_s`.
         DataUnavailableError: Files of the image could not be read meanwhile.
+        LeaseExpiredError: It has failed after an outage of the cluster had held it up.
     """
     process = await sandbox.start_exec(argv, cwd=cwd, env=env, user=user)
     reading = asyncio.gather(_read(process, on_output))
@@ -53,6 +55,7 @@ async def run_command(
         await asyncio.gather(reading, return_exceptions=True)
     if result.reason == DataUnavailableError.reason:
         raise DataUnavailableError(result)
+    check_cluster_faults(result)
     return MeasuredResult(
         stdout=output or None, stderr=None, return_code=result.exit_code, usage=result.usage
     )

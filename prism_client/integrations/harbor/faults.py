@@ -12,7 +12,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import get_with_usage
 from prism_client.aio.watching import READY, condition_of
 from prism_client.integrations.faults import is_in_recovery
-from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.causes import DATA_UNAVAILABLE, LEASE_EXPIRED
 from prism_contract.origins import origin_of
 
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
@@ -122,6 +122,8 @@ class Faults:
             )
             if DATA_UNAVAILABLE in (now.reason, *(each.exit.reason for each in listed.execs)):
                 return "files of its image could not be read"
+            if any(each.exit.reason == LEASE_EXPIRED for each in listed.execs):
+                return "a command has failed after an outage of the cluster had held it up"
             # Commands survive a restart of `prism-agent`, but its DNS server does not. A command
             # that has failed for this reason looks like an ordinary failure.
             network = now.spec.network

@@ -114,6 +114,49 @@ def test_an_expired_lease_freezes_only_sandboxes_that_are_rescheduled_and_ends_n
     assert reconciler.lease_regained() == [Start("d"), Resume("c")]
 
 
+def running_on() -> Reconciler:
+    """Return a reconciler without a lease, whose sandbox is isolated."""
+    reconciler = ready(replace(assignment(), reschedules=True))
+    assert reconciler.lease_expired(["a"]) == []
+    return reconciler
+
+
+def test_an_isolated_sandbox_runs_on_without_a_lease_only_while_it_is_isolated() -> None:
+    reconciler = running_on()
+    assert reconciler.lease_regained() == []
+    assert reconciler.lease_expired() == [Pause("a")]
+
+
+def test_a_sandbox_that_has_run_on_is_deleted_if_it_has_moved() -> None:
+    reconciler = running_on()
+    assert reconciler.assign(2, [], True) == [Delete("a", 0.0)]
+    assert reconciler.lease_regained() == []
+
+
+def test_a_sandbox_that_runs_on_is_saved_only_with_a_lease() -> None:
+    reconciler = running_on()
+    saved = replace(assignment(desired=Desired.SAVED), reschedules=True)
+    assert reconciler.assign(2, [saved], True) == [Report("a")]
+    assert reconciler.lease_regained() == [Save("a")]
+
+
+def test_a_sandbox_that_runs_on_can_be_paused_but_resumes_only_with_a_lease() -> None:
+    reconciler = running_on()
+    running = reconciler.sandboxes["a"].wanted
+    assert reconciler.assign(2, [replace(running, desired=Desired.PAUSED)], False) == [Pause("a")]
+    reconciler.paused("a")
+    assert reconciler.assign(2, [running], False) == []
+    assert reconciler.lease_regained() == [Resume("a")]
+
+
+def test_a_sandbox_that_runs_on_can_be_stopped_but_starts_only_with_a_lease() -> None:
+    reconciler = running_on()
+    again = replace(assignment(start=2), reschedules=True)
+    assert reconciler.assign(2, [again], False) == [Stop("a", 5.0)]
+    assert Start("a") not in reconciler.stopped("a")
+    assert reconciler.lease_regained() == [Start("a")]
+
+
 def test_a_sandbox_that_cannot_be_frozen_ends_with_the_lease() -> None:
     reconciler = ready(replace(assignment(), reschedules=True))
     reconciler.lease_expired()
@@ -325,6 +368,12 @@ class Convergence(RuleBasedStateMachine):
         self.perform(self.reconciler.lease_expired())
 
     @rule()
+    def expire_lease_with_isolated_sandboxes(self) -> None:
+        sandboxes = self.reconciler.sandboxes
+        isolated = [name for name, each in sandboxes.items() if each.phase is Phase.READY]
+        self.perform(self.reconciler.lease_expired(isolated))
+
+    @rule()
     def regain_lease(self) -> None:
         self.perform(self.reconciler.lease_regained())
 
@@ -332,7 +381,8 @@ class Convergence(RuleBasedStateMachine):
     def invariants_hold(self) -> None:
         self.reconciler.check()
         for name, each in self.reconciler.sandboxes.items():
-            assert not (each.phase is Phase.READY and self.reconciler.is_fenced(each.wanted))
+            if each.phase is Phase.READY and self.reconciler.is_fenced(each.wanted):
+                assert name in self.reconciler.unfrozen
             busy = each.phase in BUSY
             assert busy == (name in self.in_progress), (name, each, self.in_progress)
             assert (each.phase is Phase.PULLING) == (name in self.pulling), (name, each)
