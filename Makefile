@@ -135,11 +135,14 @@ test-status: install ## Print the table of `make test-all`, also while it runs.
 	@$(BIN)/python -m tests.everything --status
 
 ##@ Faults and attacks
-.PHONY: sim nemesis chaos soak kills regions attack fuzz mutants
+.PHONY: sim explore nemesis chaos soak kills regions attack fuzz mutants
 
 sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000. SEED=2 takes the next 1000 seeds.
 	$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
 	$(BIN)/python -m tests.sim.data --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
+
+explore: install-dev ## Check the gate of restorable sandboxes in all orders of events. Takes about half an hour.
+	$(BIN)/python -m tests.sim.gate
 
 nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
 	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS) --seed $(SEED)

@@ -21,7 +21,7 @@ import typer
 from bench.answers import EDIT, EDITED, EPISODE
 from bench.large_steps.cases import why_not
 from bench.large_steps.lab import Lab, Setup, open_lab
-from prism_agent.sandboxes.history.calls import RUNS_MAX
+from prism_agent.gate.ledger import RUNS_MAX
 from prism_client import AsyncPrism
 from prism_client.sync.event_loop import run
 from tests.rigs.agent.process import AgentProcess

@@ -39,6 +39,7 @@ TIMEOUT_REASONS: Final = ("TIMEOUT", NODE_OVERLOADED)
 #: digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Metadata key and HTTP header: the last value of `Sandbox.recoveries` that the client knows.
+#: The SDK adds a dot and the last `durable_step` that it has got.
 KNOWN_RECOVERIES: Final = "prism-known-recoveries"
 #: Its value for a read or a helper command whose errors nobody sees. Another call gets the report.
 ALL_RECOVERIES: Final = 999_999_999

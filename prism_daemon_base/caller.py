@@ -43,6 +43,8 @@ _LENGTH_MAX: Final = 128
 #: restricted, because the ids are written to logs and headers.
 _VALID_REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@-]{1,100}")
 _VALID_COUNT: Final = re.compile(r"[0-9]{0,9}")
+#: A number of recoveries, and perhaps a durable step.
+_VALID_EPOCH: Final = re.compile(r"([0-9]{1,9}(\.[0-9]{1,18})?)?")
 
 #: The value of `FORWARDED_FOR`: IP addresses, separated by commas.
 VALID_ADDRESSES: Final = re.compile(r"[0-9A-Za-z:., _-]{1,100}")
@@ -129,7 +131,7 @@ def accept_known_recoveries(text: str) -> str:
 
     An invalid number counts as 0, so that it cannot hide a recovery.
     """
-    return text if _VALID_COUNT.fullmatch(text) else "0"
+    return text if _VALID_EPOCH.fullmatch(text) else "0"
 
 
 def known_recoveries() -> str:

@@ -1,6 +1,6 @@
 """The service for archives of the files in the sandboxes of this node."""
 
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc.aio
@@ -21,14 +21,6 @@ class ArchiveService(FileService):
         self, request: sandbox_pb2.ReadArchiveRequest, context: _Context
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Stream a file or a directory as an archive."""
-        histories = self._sandboxes.histories
-        async with histories.release_parts(request.sandbox, self._read_archive(request)) as parts:
-            async for part in parts:
-                yield part
-
-    async def _read_archive(
-        self, request: sandbox_pb2.ReadArchiveRequest
-    ) -> AsyncGenerator[sandbox_pb2.ReadArchiveResponse, None]:
         async with self._read(request.sandbox) as call:
             async for part in call.read_archive(request):
                 yield part

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import grpc.aio
 from google.protobuf import empty_pb2
-from prism.agent.v1 import calls_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.api.gating import apply_policies
 from prism_agent.api.ports import BackgroundTask, PortService
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.sandboxes.access import SandboxAccess
@@ -22,7 +22,6 @@ from prism_agent.sandboxes.execs import streams
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.session import make_user_directory, validate_session
-from prism_agent.sandboxes.history.calls import key_of
 from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.turns import run_for
 from prism_contract import limits
@@ -153,6 +152,7 @@ class AgentService(PortService):
     def __init__(self, sandboxes: SandboxAccess, connections: ConnectionLogs) -> None:
         super().__init__(sandboxes)
         self._connections = connections
+        apply_policies(self, sandboxes.histories)
 
     async def Exec(  # type: ignore[override]  # the server has its own type of context
         self, request_iterator: AsyncIterator[sandbox_pb2.ExecRequest], context: ServerCall
@@ -211,10 +211,10 @@ class AgentService(PortService):
         exec_ = await command.start(start, partial(self._prepare, start))
         await command.release_start(exec_, start)
         started = _started_response(exec_)
-        command.describe(started.started)
         can_inline = start.inline_result and not start.received.run
         if is_complete := can_inline and streams.add_result(exec_, started.started):
             await command.release_result(exec_)
+        command.describe(started.started)
         yield started
         if not (is_complete or start.detach):
             source = _stream(command.execs, exec_, command.after_sequence, requests, start)
@@ -253,11 +253,9 @@ class AgentService(PortService):
         self, request: sandbox_pb2.ListExecsRequest, context: _Context
     ) -> sandbox_pb2.ListExecsResponse:
         """Return the known execs of a sandbox, with shortened commands."""
-        await self._sandboxes.histories.raise_if_missing(request.sandbox)
         execs = self._sandboxes.execs(request.sandbox, running=False)
         listed = execs.listed(with_helpers=request.with_helpers)
         infos = [each.info(_ARGV_LISTED_MAX) for each in listed]
-        await self._sandboxes.histories.wait_for_copies(request.sandbox)
         return sandbox_pb2.ListExecsResponse(execs=infos)
 
     async def WatchExecs(
@@ -284,7 +282,6 @@ class AgentService(PortService):
             # An exec can end while the client receives this response.
             sent = {each.record.exec_id: each.running for each in listed}
             if infos or is_first:
-                await self._sandboxes.histories.wait_for_copies(request.sandbox)
                 yield sandbox_pb2.WatchExecsResponse(execs=infos)
             if has_ended:
                 raise SandboxGoneError("the sandbox ended")
@@ -295,10 +292,7 @@ class AgentService(PortService):
         self, request: sandbox_pb2.GetExecRequest, context: _Context
     ) -> sandbox_pb2.ExecInfo:
         """Return one exec."""
-        await self._sandboxes.histories.raise_if_missing(request.sandbox, request.exec_id)
-        info = self._sandboxes.execs(request.sandbox, running=False).get(request.exec_id).info()
-        await self._sandboxes.histories.wait_for_copies(request.sandbox)
-        return info
+        return self._sandboxes.execs(request.sandbox, running=False).get(request.exec_id).info()
 
     async def KillExec(
         self, request: sandbox_pb2.KillExecRequest, context: _Context
@@ -306,13 +300,7 @@ class AgentService(PortService):
         """Send a signal to all processes of an exec."""
         execs = self._sandboxes.execs(request.sandbox)
         number = _validate_signal(request.signal)
-        gate = self._sandboxes.histories.gate(request.sandbox)
-        if gate is not None:  # a repeat would not get the signal
-            gate.calls.forbid(key_of(request.exec_id), calls_pb2.OBSTACLE_INPUT)
-            await gate.raise_if_missing(request.exec_id)
         execs.signal(execs.get(request.exec_id), number, first_only=request.first_process_only)
-        if gate is not None:
-            await gate.wait_for_copies()
         return empty_pb2.Empty()
 
     async def ListConnections(
@@ -361,12 +349,7 @@ class AgentService(PortService):
     ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
         """Stream the output of all execs of a sandbox, or of one."""
         execs = self._sandboxes.execs(request.sandbox, running=False)
-        gate = self._sandboxes.histories.gate(request.sandbox)
-        if gate is not None and request.exec_id:
-            await gate.raise_if_missing(request.exec_id)
         async for response in streams.stream_logs(execs, request):
-            if gate is not None:
-                await gate.release_log(response.exec_id)
             yield response
 
 

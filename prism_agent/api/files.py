@@ -3,19 +3,18 @@
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypeVar
 
 import grpc.aio
-from google.protobuf import empty_pb2
-from google.protobuf.message import Message
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.gate.model import Exposure, key_of
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.sandboxes.access import SandboxAccess
-from prism_agent.sandboxes.history.calls import key_of
 from prism_agent.sandboxes.history.histories import or_pending
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -26,7 +25,10 @@ from prism_contract.threads import join
 from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-_Response = TypeVar("_Response", bound=Message)
+_Response = TypeVar(
+    "_Response",
+    bound=sandbox_pb2.FileInfo | sandbox_pb2.RemoveFileResponse | sandbox_pb2.WriteArchiveResponse,
+)
 #: A larger mode is refused, so a request cannot set setuid, setgid or the sticky bit.
 _MODE_MAX: Final = 0o777
 #: A Timestamp can hold dates up to the year 9999, but the kernel uses 64 bits of nanoseconds.
@@ -41,14 +43,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
 
-    @contextlib.asynccontextmanager
-    async def _read(self, sandbox_id: str, user: str = "") -> AsyncIterator[Files]:
+    def _read(self, sandbox_id: str, user: str = "") -> AbstractAsyncContextManager[Files]:
         """Run a file call that changes nothing. The sandbox may be stopped."""
-        async with (
-            self._sandboxes.histories.reading(sandbox_id),
-            self._sandboxes.open_files(sandbox_id, user, accepts_stopped=True) as call,
-        ):
-            yield call
+        return self._sandboxes.open_files(sandbox_id, user, accepts_stopped=True)
 
     async def _change(
         self,
@@ -70,11 +67,12 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 response = await self._record(request, context, step, work, key)
             except PrismError as error:
                 if error.origin != "cluster":  # the error reveals the state of the files
-                    await gate.release()
+                    await (gate.release() if key in gate.ledger.finished else gate.release_read())
                 raise
         # Without a request id, a repeat would run again.
         async with _or_pending(context) if request.request_id else contextlib.nullcontext():
-            await gate.release()
+            await gate.release(key)
+        response.durable_step = gate.durable_step
         return response
 
     async def _record(
@@ -92,9 +90,11 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         text = await history.name_call([*step]) if key else ""
         async with _or_pending(context):
             await history.wait_for_files()
-        async with opening as call:
-            if key:
-                history.begin_call(key, text)
+        async with opening as call, contextlib.AsyncExitStack() as stack:
+            if (gate := self._sandboxes.histories.gate(request.sandbox)) is not None:
+                stack.callback(history.drop_call, key)
+                exposure = Exposure.NETWORK if gate.can_change_volumes else Exposure.NONE
+                await gate.begin(key, text, exposure)
             is_atomic = isinstance(request, sandbox_pb2.WriteFileRequest)
             with history.file_call(*step, call=key, is_atomic=is_atomic) as responses:
                 try:
@@ -117,14 +117,6 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         split_path(request.path, "path")
         if request.offset < 0:
             raise InvalidArgumentError("offset: must not be negative", field="offset")
-        histories = self._sandboxes.histories
-        async with histories.release_parts(request.sandbox, self._read_file(request)) as parts:
-            async for part in parts:
-                yield part
-
-    async def _read_file(
-        self, request: sandbox_pb2.ReadFileRequest
-    ) -> AsyncGenerator[sandbox_pb2.ReadFileResponse, None]:
         async with self._read(request.sandbox, request.user) as call:
             async for data in call.read(request.path, request.offset):
                 yield sandbox_pb2.ReadFileResponse(data=data)
@@ -201,12 +193,12 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     async def RemoveFile(
         self, request: sandbox_pb2.RemoveFileRequest, context: _Context
-    ) -> empty_pb2.Empty:
+    ) -> sandbox_pb2.RemoveFileResponse:
         """Remove a file, or a directory with everything in it if `recursive` is set."""
 
-        async def remove(call: Files) -> empty_pb2.Empty:
+        async def remove(call: Files) -> sandbox_pb2.RemoveFileResponse:
             await call.remove(request.path, request.recursive)
-            return empty_pb2.Empty()
+            return sandbox_pb2.RemoveFileResponse()
 
         return await self._change(request, context, ("remove", request.path), remove)
 
@@ -218,14 +210,11 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         async with self._sandboxes.open_file_watch(request.sandbox) as call:
             project = self._sandboxes.reconciler.sandboxes[request.sandbox].wanted.project
             count = functools.partial(self._sandboxes.watched.add, project, request.sandbox)
-            gate = self._sandboxes.histories.gate(request.sandbox)
             async for changes in call.watch(request.path, request.recursive, count):
-                if gate is not None and changes.events:
-                    await gate.release_read()
                 yield changes
 
 
-def _or_pending(context: _Context) -> contextlib.AbstractAsyncContextManager[None]:
+def _or_pending(context: _Context) -> AbstractAsyncContextManager[None]:
     """End a wait for steps before the deadline of a call, so that its client repeats the call."""
     left_s = context.time_remaining()
     return contextlib.nullcontext() if left_s is None else or_pending(left_s / 2)

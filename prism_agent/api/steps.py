@@ -104,7 +104,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 await gate.fail(request.loss)
             async with or_pending():
                 await gate.admit()
-                await gate.wait_for_copies()
+                await gate.commit()
         return empty_pb2.Empty()
 
     async def SummarizeLog(

@@ -37,7 +37,10 @@ def is_isolated(handle: SandboxHandle) -> bool:
     if handle.record.phase is not Phase.READY or handle.running is None:
         return False
     fields = {field.name for field, _ in spec.ListFields()} - _ISOLATED_FIELDS
-    if spec.network in (sandbox_pb2.Network(), sandbox_pb2.Network(mode="NETWORK_MODE_NONE")):
+    if spec.network in (
+        sandbox_pb2.Network(),
+        sandbox_pb2.Network(mode=sandbox_pb2.NETWORK_MODE_NONE),
+    ):
         fields.discard("network")
     if spec.downloads and owned_downloads(spec.downloads).mode is Mode.DIRECT:
         fields.discard("downloads")

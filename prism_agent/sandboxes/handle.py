@@ -141,6 +141,10 @@ class SandboxHandle:
     @property
     def execs(self) -> ExecManager:
         """The execs of the sandbox."""
+        return self.load_execs()
+
+    def load_execs(self) -> ExecManager:
+        """Return the execs. The first call adopts those of an earlier agent process."""
         if self.execs_or_none is None:
             self.execs_or_none = self.make_execs(self)
         return self.execs_or_none

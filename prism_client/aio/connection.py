@@ -117,6 +117,8 @@ class Connection:
         self.config = config
         self.timeout_s = config.timeout_s
         self.recoveries: dict[str, int] = {}
+        #: For some of these sandboxes: the last `durable_step` that a response has had.
+        self._durable_steps: dict[str, int] = {}
         #: By sandbox id: functions that delay a command until the reverse forwards are ready.
         self.before_exec: dict[str, list[Callable[[], Awaitable[None]]]] = {}
         self._authorities = config.load_authorities()
@@ -684,10 +686,16 @@ class Connection:
         sandbox_id = error.metadata.get("sandbox_id")
         if sandbox_id and is_integer(count) and not is_background.get():
             self._record_recoveries(sandbox_id, parse_integer(count))
+            self._durable_steps.pop(sandbox_id, None)  # if that step is lost, the error says so
         return error
 
-    def known_recoveries(self, sandbox: sandbox_pb2.Sandbox) -> int:
-        """Return how many recoveries of a sandbox this program has seen, before a call to it.
+    def note_durable_step(self, sandbox_id: str, step: int) -> None:
+        """Remember the `durable_step` of a response, so that a later call notices its loss."""
+        if sandbox_id in self.recoveries and step > self._durable_steps.get(sandbox_id, 0):
+            self._durable_steps[sandbox_id] = step
+
+    def known_recoveries(self, sandbox: sandbox_pb2.Sandbox) -> str:
+        """Return the value of `KNOWN_RECOVERIES` for a call to a sandbox.
 
         The record of the first call gives the initial value. Later records do not count, because a
         program that lists sandboxes or connects again has not seen an error. The record also tells
@@ -697,14 +705,17 @@ class Connection:
         can_recover = sandbox.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
         if (can_recover or sandbox.recoveries) and sandbox.id not in self.recoveries:
             self._record_recoveries(sandbox.id, sandbox.recoveries)
-        return self.recoveries.get(sandbox.id, 0)
+        epoch = self.recoveries.get(sandbox.id, 0)
+        step = self._durable_steps.get(sandbox.id)
+        return f"{epoch}.{step}" if step else str(epoch)
 
     def _record_recoveries(self, sandbox_id: str, count: int) -> None:
         """Record how many recoveries of a sandbox this program has seen."""
         self.recoveries[sandbox_id] = count
         # After an eviction, at worst a recovery is reported twice.
         if len(self.recoveries) > _RECOVERIES_MAX:
-            del self.recoveries[next(iter(self.recoveries))]
+            del self.recoveries[oldest := next(iter(self.recoveries))]
+            self._durable_steps.pop(oldest, None)
 
 
 def _sandbox_of(request: Any) -> str:
@@ -721,7 +732,7 @@ _shared: WeakKeyDictionary[asyncio.AbstractEventLoop, Connection] = WeakKeyDicti
 
 
 @contextmanager
-def send_known_recoveries(recoveries: int | None) -> Iterator[None]:
+def send_known_recoveries(recoveries: int | str | None) -> Iterator[None]:
     """Let the calls in the block fail if a recovery after the first `recoveries` has lost anything.
 
     The outermost block decides. So retries send the same number, even if another task has received

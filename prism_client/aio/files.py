@@ -43,7 +43,7 @@ class AsyncFiles(HintsMixin):
         self,
         connection: Connection,
         sandbox: str,
-        known_recoveries: Callable[[], int | None] = lambda: None,
+        known_recoveries: Callable[[], str | None] = lambda: None,
     ) -> None:
         self._connection = connection
         self._sandbox = sandbox
@@ -145,13 +145,16 @@ class AsyncFiles(HintsMixin):
                 request = pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])
                 if not await call.write(request):
                     break
-            await call.finish()
+            written = await call.finish()
+            self._connection.note_durable_step(self._sandbox, written.durable_step)
         finally:
             call.cancel()
 
     async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
         with send_known_recoveries(self._known_recoveries()):
-            return await self._connection.call(method, request)
+            response = await self._connection.call(method, request)
+        self._connection.note_durable_step(self._sandbox, getattr(response, "durable_step", 0))
+        return response
 
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names.

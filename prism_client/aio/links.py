@@ -108,7 +108,7 @@ class Link:
 
 
 class Attempts:
-    """Starts the attempts of one call. A retry says how old the call is (docs/adr/0251).
+    """Starts the attempts of one call. A retry has the call's epoch and age (docs/adr/0251).
 
     Attributes:
         has_failed: Set it when an attempt has failed that a node may have served.
@@ -119,13 +119,18 @@ class Attempts:
         self.has_failed = False
         self.keeps_report = False
         self._began_s = time.monotonic()
+        #: The metadata of the first attempt. A stream's later attempts may be made by other tasks.
+        self._first_metadata: tuple[tuple[str, str], ...] | None = None
 
     def start(self, link: Link, method: Callable[..., Any], *request: Any, **options: Any) -> Any:
         """Call a method of a link's stubs, and return the gRPC call."""
         options.setdefault("metadata", link.metadata)
+        if self._first_metadata is None:
+            self._first_metadata = extra_metadata.get()
         if not self.has_failed:
             return method(*request, **options)
         metadata = dict(extra_metadata.get())
+        metadata.update(it for it in self._first_metadata if it[0] == KNOWN_RECOVERIES)
         if self.keeps_report:
             metadata.setdefault(KNOWN_RECOVERIES, str(KEEP_REPORT))
         earlier_ms = parse_integer(metadata.get(RETRY_AGE, "0"))  # from the client of a gateway

@@ -449,7 +449,7 @@ def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
                 raise InvalidArgumentError(f"{name}: give start_command too", field=name)
         return None
     texts = [] if args is True else [check_text("start_command", it) for it in args]
-    start = pb.StartCommand(args=texts, ready_timeout=timeout, stateless=stateless)
+    start = pb.StartCommand(args=texts, ready_timeout=timeout, stateless=bool(stateless))
     if check is not None:
         start.MergeFrom(parse_ready_check(check))
     return start

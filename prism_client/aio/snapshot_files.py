@@ -154,7 +154,7 @@ async def compare(
     *,
     sandbox: str = "",
     snapshot: str = "",
-    known_recoveries: Callable[[], int | None] = lambda: None,
+    known_recoveries: Callable[[], str | None] = lambda: None,
 ) -> AsyncDiff:
     """Return the changes in a sandbox or in a snapshot."""
     request = pb.ListChangesRequest(
@@ -181,7 +181,7 @@ class AsyncDiff:
         connection: Connection,
         request: pb.ListChangesRequest,
         changes: Iterable[pb.Change],
-        known_recoveries: Callable[[], int | None],
+        known_recoveries: Callable[[], str | None],
     ) -> None:
         self._connection = connection
         self._known_recoveries = known_recoveries

@@ -8,7 +8,7 @@ node that gets it then decides by the request id whether it has had its effect a
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from typing import Final, TypeVar
 
 import grpc
@@ -148,6 +148,8 @@ class Gate:
     async def hold(self, row: SandboxRow) -> SandboxRow:
         """Like `enter`, for a sandbox that the caller has found."""
         if is_recovering_from_history(row) and not self._is_open(row):
+            # The next node must know that the call is older than the report of a loss.
+            caller.note_failed_attempt(time.monotonic())
             with self._waiting(row):
                 row = await self._waiter.wait_arrived(row.id, self._end_s)
         if (states := self._states) is None:
@@ -268,8 +270,15 @@ class Gate:
         try:
             if first is not None:
                 yield first
-            async for response in responses:
-                yield response
+            if not is_restorable(row):
+                async for response in responses:
+                    yield response
+            # A node without a lease holds its answers, although the sandbox has moved on.
+            while first is not None and is_restorable(row):
+                async with self._while_on_node(row):
+                    first = await anext(responses, None)
+                if first is not None:
+                    yield first
         except PrismError as error:
             raise await self.explain(row, error) from None
         finally:
@@ -278,6 +287,15 @@ class Gate:
     async def _work_while_on_node(
         self, row: SandboxRow, work: Callable[[SandboxRow], Awaitable[_Result]], *, is_silent: bool
     ) -> _Result:
+        async with self._while_on_node(row):
+            # A large upload can be sent only once, so do not waste it on a silent node.
+            if await self._can_reach(row, is_silent=is_silent):
+                return await work(row)
+        raise _unreachable(row)
+
+    @contextlib.asynccontextmanager
+    async def _while_on_node(self, row: SandboxRow) -> AsyncIterator[None]:
+        """End the block with a NodeUnreachableError when the sandbox has left its node."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -294,19 +312,13 @@ class Gate:
         timer = loop.call_later(_INTERVAL_S, look)
         try:
             async with asyncio.timeout(None) as watch:
-                # A large upload can be sent only once, so do not waste it on a silent node.
-                if await self._can_reach(row, is_silent=is_silent):
-                    return await work(row)
+                yield
         except TimeoutError:
             if not watch.expired():
                 raise
+            raise _unreachable(row) from None
         finally:
             timer.cancel()
-        raise NodeUnreachableError(
-            f"prism-agent on node {row.node_name} does not answer; if the node is lost, sandbox "
-            f"{row.name} is restored on another node, so try again",
-            retry_after_s=1.0,
-        )
 
     async def _can_reach(self, row: SandboxRow, *, is_silent: bool) -> bool:
         if (node := self._api.machine().node(row.node_id)) is None:
@@ -388,6 +400,14 @@ def _has_moved(before: SandboxRow, row: SandboxRow) -> bool:
     """Return whether a restorable sandbox is on its way to another node, or has arrived there."""
     has_arrived = row.placed_epoch != before.placed_epoch and row.state in HAS_PROCESSES
     return is_recovering_from_history(row) or (has_arrived and is_restorable(row))
+
+
+def _unreachable(row: SandboxRow) -> NodeUnreachableError:
+    return NodeUnreachableError(
+        f"prism-agent on node {row.node_name} does not answer; if the node is lost, sandbox "
+        f"{row.name} is restored on another node, so try again",
+        retry_after_s=1.0,
+    )
 
 
 def _repeat(row: SandboxRow) -> SandboxSavedError:

@@ -38,7 +38,6 @@ async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncI
                     run = response.started.run
                     if run:
                         received.run = received.run or run
-                        received.is_listed = response.started.is_listed
                         received.can_repeat = True
                     if not earlier_run:
                         yield response

@@ -86,7 +86,7 @@ async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
 
         def check(said: str) -> None:
             print(said)
-            assert "/dev/shm are gone: `lost`" in said
+            assert "in memory are gone: `lost`" in said
 
         for line, status in (("exec web touch a", 125), (f"cp {file} web:a", 1)):
             move()
@@ -111,7 +111,7 @@ async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
             run(f"node drain {node} --wait")
             (end,) = made.stream("process.Process/Start", process={"cmd": "true"})
             assert end["error"]["code"] == "failed_precondition"
-            assert "/dev/shm are gone" in end["error"]["message"]
+            assert "in memory are gone" in end["error"]["message"]
             assert made.run("cat /workspace/kept") == (0, "data")
 
 

@@ -179,9 +179,8 @@ async def test_a_sandbox_that_runs_on_shows_nothing_and_is_removed_after_its_rec
         cut.touch()
         await until_result(sandbox.info, lambda it: it.state == "READY" and it.node != old.name)
         assert old.records()[sandbox.id].phase is Phase.READY
-        assert not result.done()
-        cut.unlink()
         assert (await result).stdout == "first\nsecond\n"
+        cut.unlink()
         assert (await sandbox.exec("cat log")).stdout == "first\nsecond\n"
         await until(lambda: sandbox.id not in old.records())
 

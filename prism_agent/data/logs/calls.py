@@ -1,34 +1,49 @@
-"""Reads from a log what a recovery must know about the calls of a sandbox (docs/adr/0251).
+"""The checkpoints of the gate in a log, and what a recovery reads from it (docs/adr/0251).
 
-Beside its steps, a restorable sandbox has a second stream. Each of its records is a whole `Calls`
-message, so only the last one is read. Functions block, and raise like `LogReader`.
+Beside its steps, a restorable sandbox has a second stream. Each of its records is a whole
+`Checkpoint`, so only the last one is read. Functions block, and raise like `LogReader`.
 """
 
 import shlex
 from collections.abc import Container, Sequence
-from typing import Final, TypeVar
+from typing import TypeVar
 
+import msgspec
 from google.protobuf.message import DecodeError, Message
 from prism.agent.v1 import calls_pb2 as pb
 
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import Entry, damaged
-from prism_agent.data.logs.steps import parse_step, read_records
-from prism_contract.limits import AMOUNT_MAX
+from prism_agent.data.logs.steps import StepRecord, parse_step, read_records
+from prism_agent.gate.ledger import recover
+from prism_agent.gate.model import (
+    CALLS_KEPT_MAX,
+    CALLS_NAMED_MAX,
+    Call,
+    Checkpoint,
+    Exposure,
+    Finished,
+    Loss,
+)
+from prism_contract.limits import AMOUNT_MAX, UNCOPIED_STEPS_MAX
 from prism_daemon_base.programs import limit_programs
 
-#: How many finished calls, and how many failed ones, a sandbox recognizes when they are repeated.
-#: Their keys are in the replicated state after a recovery.
-CALLS_KEPT_MAX: Final = 256
-#: How many calls an error names. The others lose their text.
-CALLS_NAMED_MAX: Final = 4
 _Message = TypeVar("_Message", bound=Message)
+_Struct = TypeVar("_Struct", Checkpoint, Loss)
 
 
 def stream_of_calls(stream: str) -> str:
     """Return the id of the second stream. It has the same position, so both are removed at once."""
     return f"calls-{stream}"
+
+
+def append_checkpoint(log: LogWriter, stream: str, data: bytes, now_ms: int) -> int:
+    """Append an encoded checkpoint for a stream of steps. Return the number of its entry."""
+    last = log.last_entry(own := stream_of_calls(stream))
+    entry = Entry(last.number + 1 if last else 0, 0, 0, now_ms, 0)
+    log.append_step(own, entry, msgspec.msgpack.encode(StepRecord(data)))
+    return entry.number
 
 
 def parse(kind: type[_Message], data: bytes) -> _Message:
@@ -39,12 +54,28 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
         raise damaged("the record of a call is invalid") from None
 
 
-def finished_call(entry: Entry) -> pb.FinishedCall:
-    """Return the call that has ended with a step."""
-    return pb.FinishedCall(key=entry.call, step=entry.number, time_ms=entry.time_ms)
+def _decode(kind: type[_Struct], data: bytes, invalid: _Struct) -> _Struct:
+    try:
+        return msgspec.msgpack.decode(data, type=kind) if data else kind()
+    except msgspec.MsgspecError:
+        return invalid
 
 
-def latest_calls(log: LogReader, stream: str, wanted: Container[int]) -> list[pb.FinishedCall]:
+def _decode_checkpoint(data: bytes) -> Checkpoint:
+    """A checkpoint that cannot be read proves nothing, so it counts as a loss."""
+    return _decode(Checkpoint, data, Checkpoint(unreported=Loss(has_gap=True)))
+
+
+def parse_checkpoint(calls: bytes) -> Checkpoint:
+    """Return the checkpoint in an encoded `Calls` message."""
+    return _decode_checkpoint(parse(pb.Calls, calls).checkpoint)
+
+
+def _finished(entry: Entry) -> Finished:
+    return Finished(entry.call, entry.number, entry.time_ms)
+
+
+def latest_calls(log: LogReader, stream: str, wanted: Container[int]) -> list[Finished]:
     """Return the finished calls with wanted keys, and the latest ones. Does not block.
 
     They are in order. There is one more than a sandbox keeps, so it learns what it has forgotten.
@@ -54,7 +85,7 @@ def latest_calls(log: LogReader, stream: str, wanted: Container[int]) -> list[pb
     for position, key in zip(reversed(range(len(keys))), reversed(keys), strict=True):
         if key and (len(found) <= CALLS_KEPT_MAX or key in wanted):
             found.setdefault(key, position)
-    return [finished_call(log.entry_at(stream, it)) for it in reversed(found.values())]
+    return [_finished(log.entry_at(stream, it)) for it in reversed(found.values())]
 
 
 def find_calls(
@@ -72,45 +103,36 @@ def find_calls(
     records = [*read_records(log, log.entries(stream_of_calls(stream))[-1:])]
     if not (records or entries):
         return None
-    calls = parse(pb.Calls, records[0].message if records else earlier.SerializeToString())
+    first = _decode_checkpoint(earlier.checkpoint)
+    last = _decode_checkpoint(records[0].message) if records else first
     kept = [it for it in entries if it.number <= files_step]
-    ended = [*earlier.finished, *(finished_call(it) for it in kept if it.call)]
-    finished = {it.key for it in ended}
-    calls.ClearField("finished")
-    calls.finished.extend(ended[-CALLS_KEPT_MAX:])
-    calls.evicted_ms = max([calls.evicted_ms, *(it.time_ms for it in ended[:-CALLS_KEPT_MAX])])
-    last_change = max((it.number for it in kept if it.flags & segment.HAS_CHANGES), default=-1)
-    interrupted = {it.key: it for it in calls.open if it.key not in finished}
-    for call in interrupted.values():
-        if call.HasField("first_step") and call.first_step <= last_change:
-            call.obstacle = call.obstacle or pb.OBSTACLE_OVERLAP
-        call.ClearField("first_step")
     # The first step has the files with which the stream has begun, and no call has seen an end.
     lost = [it for it in entries[1:] if it.number > files_step and not it.flags & segment.END]
-    interrupted.update((it.key, it) for it in _calls_of_gaps(log, lost))
-    calls.ClearField("open")
-    calls.open.extend(sorted(interrupted.values(), key=lambda it: not (it.obstacle or it.is_seen)))
-    for call in calls.open[CALLS_NAMED_MAX:]:
-        call.text = ""
-    epochs = (it.restored_epoch for it in read_records(log, kept[-1:]))
-    calls.restored_epoch = min(max((earlier.restored_epoch, *epochs)), AMOUNT_MAX)
-    losses = calls.unreported
-    losses.has_gap |= bool(lost)
     has_final_files = bool(kept and kept[-1].flags & segment.END)
-    if calls.has_connections and not has_final_files:
-        losses.has_connections = True
-    calls.has_connections = False
+    loss = Loss(
+        calls=_calls_of_gaps(log, lost),
+        has_gap=bool(lost),
+        has_connections=last.has_connections and not has_final_files,
+    )
     for record in read_records(log, entries[-1:]):
-        losses.MergeFrom(parse(pb.Losses, record.losses))
-    losses.programs[:] = limit_programs(dict.fromkeys(losses.programs))
-    losses.memory_files[:] = limit_programs(dict.fromkeys(losses.memory_files))
-    return calls
+        loss |= _decode(Loss, record.losses, Loss(has_gap=True))
+    skipped = None
+    if entries and not entries[-1].flags & segment.END:
+        skipped = entries[-1].number + 1, entries[-1].number + 1 + UNCOPIED_STEPS_MAX
+    finished = [*first.finished, *(_finished(it) for it in kept if it.call)]
+    epochs = (it.restored_epoch for it in read_records(log, kept[-1:]))
+    return pb.Calls(
+        checkpoint=msgspec.msgpack.encode(recover(last, finished, loss, skipped)),
+        restored_epoch=min(max((earlier.restored_epoch, *epochs)), AMOUNT_MAX),
+    )
 
 
-def _calls_of_gaps(log: LogReader, lost: Sequence[Entry]) -> list[pb.OpenCall]:
+def _calls_of_gaps(log: LogReader, lost: Sequence[Entry]) -> tuple[Call, ...]:
     entries = [it for it in lost if it.call][-CALLS_KEPT_MAX:]
-    calls = [pb.OpenCall(key=it.call, obstacle=pb.OBSTACLE_GAP) for it in entries]
-    for call, record in zip(calls, read_records(log, entries[:CALLS_NAMED_MAX]), strict=False):
+    texts = {}
+    for entry, record in zip(entries, read_records(log, entries[:CALLS_NAMED_MAX]), strict=False):
         argv = parse_step(record).argv
-        (call.text,) = limit_programs([argv[-1] if argv[1:-1] == ["-c"] else shlex.join(argv)])
-    return calls
+        (texts[entry.call],) = limit_programs(
+            [argv[-1] if argv[1:-1] == ["-c"] else shlex.join(argv)]
+        )
+    return tuple(Call(it.call, texts.get(it.call, ""), Exposure.GAP) for it in entries)

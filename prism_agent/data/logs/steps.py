@@ -91,7 +91,7 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
         delta_chunks: Otherwise the places of the chunks that contain it.
         path_chunks: The places of the chunks with all changed paths, unless `message` has all.
         result: In a restorable sandbox: the `StoredResult` of its call.
-        losses: The `Losses` of a recovery from this step.
+        losses: The `Loss` of a recovery from this step, in MessagePack; empty if there is none.
         restored_epoch: The epoch of the last restore on this node up to this step, or 0.
     """
 

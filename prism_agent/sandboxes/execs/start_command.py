@@ -49,14 +49,18 @@ def with_image_command(
     return changed
 
 
+def main_argv(spec: sandbox_pb2.SandboxSpec, config: ImageConfig) -> list[str]:
+    """Return the whole start command, with the entrypoint of the image."""
+    return [*config.entrypoint, *(spec.start_command.args or config.command)]
+
+
 def main_request(spec: sandbox_pb2.SandboxSpec, config: ImageConfig) -> sandbox_pb2.ExecStart:
     """Return the request for the command of an image, as `docker run IMAGE ARGS` starts it.
 
     Raises:
         StartError: The image has no command, and the spec has no arguments.
     """
-    argv = [*config.entrypoint, *(spec.start_command.args or config.command)]
-    if not argv:
+    if not (argv := main_argv(spec, config)):
         raise StartError(
             f"image {without_owner(spec.image)} has no command: give one as arguments of the "
             "start command (prismctl create … -- COMMAND)"

@@ -15,6 +15,7 @@ from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.paths import LIST_BYTES_MAX, append_paths
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.tracker import Changes
+from prism_agent.gate.model import Loss
 from prism_agent.sandboxes.execs.exec import Exec, set_time
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
@@ -96,6 +97,9 @@ class StepAppender:
         #: In a restorable sandbox: `Recorder.run`, and some names in /dev/shm for the next steps.
         self.run = 0
         self.memory_files: list[str] = []
+        #: Whether a restart of the start command would be a loss.
+        self.has_start_command = spec.HasField("start_command") and not spec.start_command.stateless
+        self._is_privileged = spec.privileged
         self._last_losses = b""
         #: The number of the last step that has files, or -1.
         self.files_number = -1
@@ -169,17 +173,17 @@ class StepAppender:
         elif (response := pending.response) is not None and redactor.is_complete:
             is_kept = len(response) <= _RESPONSE_BYTES_MAX and redactor.data(response) == response
             result = calls_pb2.StoredResult(response=response if is_kept else None)
-        losses = calls_pb2.Losses()
+        loss = Loss(has_start_command=self.has_start_command, is_privileged=self._is_privileged)
         if orphans := self.programs.orphans:
-            losses.programs[:] = redactor.programs(self.programs._replace(commands=orphans))
+            loss |= Loss(programs=(*redactor.programs(self.programs._replace(commands=orphans)),))
         if self.memory_files:
             names = map(redactor.text, self.memory_files) if redactor.is_complete else [MORE]
-            losses.memory_files[:] = limit_programs(names)
+            loss |= Loss(memory_files=limit_programs(names))
         encoded = b"" if result is None else result.SerializeToString()
         return msgspec.structs.replace(
             record,
             result=encoded,
-            losses=losses.SerializeToString(),
+            losses=msgspec.msgpack.encode(loss) if loss else b"",
             restored_epoch=pending.restored_epoch,
         )
 

@@ -7,13 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from signal import SIGKILL
 from typing import Any, Final
 
-from prism.agent.v1 import calls_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_agent.gate.model import Exposure, key_of
 from prism_agent.sandboxes.execs.exec import Exec, request_digest
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_agent.sandboxes.history.calls import key_of
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import Gate, exposure_of
 from prism_agent.sandboxes.history.results import Comparison
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
@@ -42,7 +41,7 @@ class GatedCommand:
         self._is_released = False
 
     def close(self) -> None:
-        """Let a drain go on."""
+        """Mark the command as answered. A drain waits for all unanswered commands."""
         self.execs.owed_results.discard(self)
 
     @property
@@ -62,30 +61,22 @@ class GatedCommand:
             if self.execs.find(exec_id) is not None:
                 return await (await prepare()).start(start, exec_id)
             if start.helper or start.restarts:
-                await (gate.admit() if start.helper else gate.raise_if_finished(key))
+                await (gate.admit() if start.helper else gate.admit(key, ignores_losses=True))
                 return await (await prepare()).start(start, exec_id)
             text = await gate.recorder.name_call(_argv_of(start))
-            await self._admit(key, text)
+            await gate.admit(key)
             execs = await prepare()
-            if not _obstacle_of(start):  # its step may keep only a part of the result
-                execs.owed_results.add(self)
+            exposure = _exposure_of(start)
+            if exposure is Exposure.NONE:
+                execs.owed_results.add(self)  # its step may keep only a part of the result
+                exposure = Exposure.NETWORK if gate.can_change_outside else exposure
             try:
-                is_repeat = bool(self._received.run)
-                await gate.begin_command(key, text, _obstacle_of(start), is_repeat=is_repeat)
+                await gate.begin(key, text, exposure, is_retry=bool(self._received.run))
                 await gate.recorder.wait_for_files()
                 return await execs.start(start, exec_id)
             finally:
                 if execs.find(exec_id) is None:
-                    gate.calls.drop(key)
-
-    async def _admit(self, key: int, text: str) -> None:
-        gate = self._gate
-        if gate.can_change_outside:  # the network may be newer than the command
-            gate.calls.forbid(key, calls_pb2.OBSTACLE_NETWORK)
-        await gate.admit(key)
-        is_unknown = self._received.run and key not in gate.calls.interrupted
-        if is_unknown and (self._received.is_listed or gate.can_change_outside):
-            await gate.fail(f"The result of `{text}` is lost: check what it has done")
+                    gate.ledger.drop(key)
 
     async def attach(self, start: pb.AttachStart) -> Exec:
         """Return a command of this node, or raise the error that says how its client goes on."""
@@ -95,17 +86,16 @@ class GatedCommand:
         is_other_run = received.run not in (0, gate.recorder.run)
         if (exec_ := self.execs.find(start.exec_id)) is not None:
             if received.run and self._comparison.is_equal:
-                gate.calls.clear_behind(key)
+                gate.ledger.caught_up(key)
             if not received.can_repeat:  # another client may send input, and compares no output
-                gate.calls.forbid(key, calls_pb2.OBSTACLE_BACKGROUND)
-                await gate.wait_for_copies()
+                gate.ledger.expose(key, Exposure.BACKGROUND)
+                await gate.commit()
             return exec_
         if is_other_run and received.can_repeat:
             text = "the command ran on another node: send it again, with the same request id"
             raise WrongStateError(text, reason=COMMAND_INTERRUPTED)
-        await gate.raise_if_finished(key)
-        if is_other_run or key in gate.calls.interrupted or key in gate.calls.failed:
-            gate.calls.forbid(key, calls_pb2.OBSTACLE_BACKGROUND)
+        if is_other_run or key in gate.ledger.finished or gate.ledger.is_lost(key):
+            gate.ledger.expose(key, Exposure.BACKGROUND)
             await gate.admit(key)
             await gate.fail(f"Command {start.exec_id} has ended, and its result is lost")
         return self.execs.get(start.exec_id)
@@ -115,8 +105,8 @@ class GatedCommand:
         gate = self._gate
         key = key_of(exec_.record.exec_id)
         if self._comparison.is_equal:
-            gate.calls.clear_behind(key)
-        if start.buffered and not _obstacle_of(start):
+            gate.ledger.caught_up(key)
+        if start.buffered and _exposure_of(start) is Exposure.NONE:
             return
         if not (start.stdin or start.detach or exec_.record.terminal):
             with contextlib.suppress(TimeoutError):
@@ -125,15 +115,14 @@ class GatedCommand:
         if exec_.record.settled:
             await self.release_result(exec_)
             return
-        if (call := gate.calls.open.get(key)) is not None:
-            gate.calls.list(call, is_seen=True)
-        await gate.wait_for_copies()
+        gate.ledger.expose(key, Exposure.CALLER)
+        await gate.commit()
 
     def describe(self, started: pb.ExecStarted) -> None:
         """Add to the first response what the client needs for a repeat."""
-        call = self._gate.calls.open.get(key_of(started.exec_id))
         started.run = self._gate.recorder.run
-        started.is_listed = call is not None and call.message.is_seen
+        if started.HasField("exit"):
+            started.exit.durable_step = self._gate.durable_step
 
     async def release_result(self, exec_: Exec) -> None:
         """Wait until the exit status of a command may leave the node."""
@@ -141,19 +130,22 @@ class GatedCommand:
             return
         if exec_.record.helper:
             await self._gate.recorder.save_changes()
-            await self._gate.wait_for_copies()
-        else:
-            await self._gate.release()
+        await self._gate.release(key_of(exec_.record.exec_id))
         self._is_released = True
 
     async def responses(self, exec_: Exec, source: AsyncIterator[Any]) -> AsyncIterator[Any]:
         """Yield the responses of `streams.follow` that continue what the client has."""
         comparison = self._comparison
+        key = key_of(exec_.record.exec_id)
         async for response in source:
             is_output = isinstance(response, bytes)
             if comparison.is_equal:
                 if not is_output or _has_short_result(exec_):
                     await self.release_result(exec_)
+                else:
+                    await self._gate.release_part(key)
+                if not is_output:
+                    response.exit.durable_step = self._gate.durable_step
                 yield response
                 continue
             if is_output:
@@ -161,8 +153,8 @@ class GatedCommand:
             if not is_output or comparison.is_equal is False:
                 await self._fail_with_other_output(exec_)
             if comparison.is_equal:
-                self._gate.calls.clear_behind(key_of(exec_.record.exec_id))
-                await self._gate.recorder.copy_calls()  # a restarted agent must know it too
+                self._gate.ledger.caught_up(key)
+                await self._gate.release_part(key)
                 if output.data:
                     yield pb.ExecResponse(output=output)
 
@@ -171,11 +163,7 @@ class GatedCommand:
             self.execs.signal(exec_, SIGKILL)
             await exec_.wait()
         text = await self._gate.recorder.name_call(exec_.record.argv)
-        self._gate.calls.clear_behind(key_of(exec_.record.exec_id))
-        await self._gate.fail(
-            f"`{text}` was interrupted, and its second run had other output. Ignore its output, "
-            "and check the files before you run it again: they may have changes of the second run"
-        )
+        await self._gate.diverged(key_of(exec_.record.exec_id), text)
 
 
 def _has_short_result(exec_: Exec) -> bool:
@@ -186,7 +174,5 @@ def _argv_of(start: pb.ExecStart) -> list[str]:
     return [*(start.listed_argv or start.argv or [start.command or "the command of the image"])]
 
 
-def _obstacle_of(start: pb.ExecStart) -> calls_pb2.Obstacle.ValueType:
-    if start.HasField("terminal"):
-        return calls_pb2.OBSTACLE_TERMINAL
-    return calls_pb2.OBSTACLE_BACKGROUND if start.detach else calls_pb2.OBSTACLE_UNSPECIFIED
+def _exposure_of(start: pb.ExecStart) -> Exposure:
+    return exposure_of(has_terminal=start.HasField("terminal"), is_detached=start.detach)

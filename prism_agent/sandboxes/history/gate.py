@@ -1,223 +1,131 @@
-"""The gate of a restorable sandbox, which each call passes twice (docs/adr/0251).
-
-`admit` decides whether a call runs, gets its stored result, or learns what a recovery has lost.
-`release` holds its answer until no recovery can contradict it.
-"""
+"""The gate of a restorable sandbox: does the I/O for its `Ledger` (docs/adr/0251)."""
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Final, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
+import msgspec
 from google.protobuf.message import Message
-from prism.agent.v1 import calls_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.logs.calls import append_checkpoint, latest_calls, parse_checkpoint
+from prism_agent.data.logs.log import LogWriter
+from prism_agent.gate import messages
+from prism_agent.gate.ledger import Ledger
+from prism_agent.gate.model import (
+    Attempt,
+    Call,
+    Checkpoint,
+    Exposure,
+    Loss,
+    Refusal,
+    Replay,
+    Role,
+    key_of,
+)
+from prism_agent.gate.policies import Policy
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.reconciler.model import Phase
-from prism_agent.sandboxes.history.calls import RUNS_MAX, Call, key_of, may_have_missed, may_precede
-from prism_agent.sandboxes.history.losses import describe, restored_error
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.state import AgentState
 from prism_contract import direct
 from prism_contract.causes import ALL_RECOVERIES, KEEP_REPORT
 from prism_contract.downloads import Mode, owned_downloads
-from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.errors import (
+    PrismError,
+    SandboxGoneError,
+    SandboxRestoredError,
+    WrongStateError,
+)
 from prism_contract.numerals import parse_integer
 from prism_contract.repeats import RESULT_IN_LOG
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import caller
+from prism_daemon_base.files import write_atomically
 
+logger = logging.getLogger(__name__)
 Part = TypeVar("Part", bound=Message)
+
 #: While programs run, a download is released in batches of this size. Each one can cost a step.
 _BATCH_BYTES: Final = 4 * 1024 * 1024
+#: Has the last checkpoint, for a restarted agent.
+_FILE: Final = "history-calls"
+#: The values of the header with the epoch that stand for a role instead.
+_ROLES: Final = {ALL_RECOVERIES: Role.PROBE, KEEP_REPORT: Role.SILENT}
 
 
 class Gate:
-    """Admits the calls of one restorable sandbox, and releases their answers.
-
-    A call is named by its key (`calls.key_of`). Reads and helper commands have the key 0.
-    """
+    """Admits the calls of one restorable sandbox, and commits their output."""
 
     def __init__(self, state: AgentState, recorder: Recorder) -> None:
         self.recorder = recorder
-        self.calls = recorder.calls
         self._state = state
         self._handle = recorder.handle
+        record = self._handle.record
+        self._path = state.journal.directory(record.sandbox_id) / _FILE
+        recovery = record.wanted.recovery
+        start = parse_checkpoint(recovery.calls if recovery else b"")
+        #: The `Ledger.version` that the log has, and the one that has its second copy.
+        self._written_version = 0
+        self._copied_version = 0
+        #: The number of the log's entry with that checkpoint.
+        self._entry_number = -1
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            own = msgspec.msgpack.decode(self._path.read_bytes(), type=Checkpoint)
+            start = msgspec.structs.replace(own, finished=start.finished)
+            self._written_version = self._copied_version = -1
+        self.ledger = Ledger(start, recovery.count if recovery else 0, recorder.next_number - 1)
+        if (log := recorder.log) is not None:
+            wanted = {*self.ledger.calls, *self.ledger.in_doubt}
+            for call in latest_calls(log, recorder.stream.id, wanted):
+                self.ledger.finish(call)
+            self.ledger.steps_stored(recorder.next_number - 1)
+        self._writing = asyncio.Lock()
         self._turns = WeakValueDictionary[int, asyncio.Lock]()
         #: Whether the proxy has given the sandbox a connection that later commands may still use.
         self._has_sent = False
 
-    # ── before a call ──
-
-    def turn(self, key: int) -> asyncio.Lock:
-        """Return the lock for the copies of one request."""
-        return self._turns.setdefault(key, asyncio.Lock())
-
-    async def admit(self, key: int = 0) -> None:
-        """Return if a new call may run.
-
-        Raises:
-            SandboxRestoredError: The caller must learn of a loss.
-            PrismError: The call has run already, and a control node must read its result.
-        """
-        calls = self.calls
-        await self.raise_if_finished(key)
-        await self._raise_losses(key)
-        if key and calls.may_be_evicted(key, caller.retry_age_ms()):
-            await self.fail("This call may have run, but its result is lost: check its effect")
-
-    async def _raise_losses(self, key: int) -> None:
-        calls = self.calls
-        if (recovery := self._handle.record.wanted.recovery) is None:
-            return
-        known = parse_integer(sent) if (sent := caller.known_recoveries()) else recovery.count
-        if known == ALL_RECOVERIES and not key:
-            return
-        calls.note_repeats_behind()
-        age_ms = caller.retry_age_ms()
-        if known == KEEP_REPORT and not key:
-            if calls.must_report(key) or may_precede(age_ms, calls.last_report.time_ms):
-                await self.wait_for_copies()
-                raise restored_error(self._handle.record.wanted, "Repeat this download")
-            return
-        if is_first := calls.must_report(key):
-            calls.report(key, recovery.count)
-            self.recorder.add_notice(describe(calls.last_report.losses))
-        is_behind = may_have_missed(calls.last_report, key, known, age_ms)
-        earlier = calls.earlier_reports
-        is_far_behind = may_have_missed(earlier, key, known, age_ms)
-        if not (is_first or is_far_behind) and not is_behind:
-            return
-        losses = calls.last_report.losses
-        text = describe(losses, earlier.losses if is_far_behind else None)
-        if key and (key in earlier.keys or calls.may_be_evicted(key, age_ms)):
-            text += ". This call may have run: check its effect"
-        elif all(it.key != key for it in losses.calls):
-            text += ". This call was not carried out: repeat it"
-        error = restored_error(self._handle.record.wanted, text)
-        ended = (it.text for it in losses.calls if it.text and it.obstacle != pb.OBSTACLE_GAP)
-        error.metadata["lost_programs"] = "\n".join((*ended, *losses.programs))
-        error.metadata["recoveries"] = str(recovery.count)
-        await self.wait_for_copies()
-        raise error
-
-    async def raise_if_finished(self, key: int) -> None:
-        """Leave a call to the control plane if its result is in a log."""
-        _ = self._handle.execs  # the first use adopts the calls of an earlier agent process
-        if (finished := self.calls.finished.get(key)) is None:
-            return
-        step = finished.step
-        if caller.is_direct():
-            raise direct.refusal()
-        await self.wait_for_copies()
-        text = f"this request has run already, as step {step}"
-        raise WrongStateError(text, reason=RESULT_IN_LOG, metadata={"step": str(step)})
-
-    async def raise_if_missing(self, exec_id: str = "") -> None:
-        """Fail a call about a command, or about all, if a recovery has ended it and nobody knows.
-
-        Observers make such calls too. So the loss stays unreported, and a repeat stays possible.
-        """
-        calls = self.calls
-        if not calls.interrupted:
-            return
-        present = {key_of(it.record.exec_id) for it in self._handle.execs.listed(with_helpers=True)}
-        missing = [
-            it
-            for key, it in calls.interrupted.items()
-            if key not in present and (key == key_of(exec_id) if exec_id else it.is_seen)
-        ]
-        if missing and caller.known_recoveries() != str(ALL_RECOVERIES):
-            text = describe(pb.Losses(calls=missing, has_gap=calls.unreported.has_gap))
-            text += ". The next command or file call reports all losses, and ends this error"
-            await self.wait_for_copies()
-            raise restored_error(self._handle.record.wanted, text)
-
-    async def fail(self, loss: str) -> NoReturn:
-        """Record and raise a loss that concerns only the current call."""
-        self.recorder.add_notice(loss)
-        await self.wait_for_copies()
-        raise restored_error(self._handle.record.wanted, loss)
-
-    async def begin_command(
-        self, key: int, text: str, obstacle: pb.Obstacle.ValueType, *, is_repeat: bool
-    ) -> None:
-        """Add a command before it runs. If each run counts, wait until a recovery would see it."""
-        call = self.recorder.begin_call(key, text)
-        call.message.obstacle = obstacle
-        if (earlier := self.calls.interrupted.get(key)) is not None:
-            call.message.runs = min(earlier.runs + 1, RUNS_MAX)
-            call.message.is_seen = earlier.is_seen
-            call.message.is_behind = earlier.is_seen
-        elif is_repeat or self.recorder.awaits_repeats:
-            call.message.runs = 2  # a first run leaves no trace
-        if call.message.runs >= RUNS_MAX:
-            self.calls.list(call, pb.OBSTACLE_RUNS)
-        if self.can_change_outside:
-            self.calls.list(call, pb.OBSTACLE_NETWORK)
-        if call.is_listed or call.message.runs > 1:
-            self.calls.list(call)
-            await self.recorder.copy_calls()
-            await self._confirm()
-
-    @property
-    def can_change_outside(self) -> bool:
-        """Whether commands can reach other machines, and the owner has not allowed repeats."""
-        spec = self._handle.spec
-        if spec.repeat_with_network:
-            return False
-        reverse_forwards = self._handle.connections.listeners.keys() - {spec.mark_port}
-        return bool(self._has_sent or reverse_forwards or _can_bypass_proxy(spec))
-
-    async def before_sending(self) -> None:
-        """Wait until no running call can be repeated, because it sends more than a download."""
-        if not self._handle.spec.repeat_with_network:
-            self._has_sent = True
-            await self._forbid_running(pb.OBSTACLE_NETWORK)
-
-    async def before_opening(self) -> None:
-        """Do the same before a reverse forward or new network rules take effect."""
-        if self.can_change_outside and self._has_programs():
-            await self._forbid_running(pb.OBSTACLE_NETWORK)
-
-    async def before_connecting(self) -> None:
-        """Wait until a recovery would report that a client has connected to a port."""
-        self.calls.set_connections(exist=True)
-        await self._forbid_running(pb.OBSTACLE_OVERLAP)
-
-    async def _forbid_running(self, obstacle: pb.Obstacle.ValueType) -> None:
-        self.calls.forbid_running(obstacle)
-        await self.recorder.copy_calls()
-        await self._confirm()
-
-    # ── before an answer ──
+    # ── the policies without an idempotency key ──
 
     @contextlib.asynccontextmanager
-    async def reading(self, *, is_copy: bool = False) -> AsyncIterator[None]:
-        """Admit a call that reads files in the block, and release its result or its error.
+    async def passing(
+        self, policy: Policy, exec_id: str = "", *, is_copy: bool = False
+    ) -> AsyncIterator[None]:
+        """Admit the call in the block, and release its result or its error.
 
         Args:
+            policy: The policy of the call.
+            exec_id: The command that the call asks about, if it is only one.
             is_copy: Whether it copies the whole disk, which also a paused machine allows.
         """
-        await self.admit()
-        await self.wait_for_copies()  # in the block, the call may hold the disk that a step needs
+        await self._enter(policy, exec_id)
         try:
             yield
         except PrismError:
-            await self.release_read(may_fail=True)
+            if policy in (Policy.READ, Policy.READ_DISK):  # the error shows the state of the files
+                await self.release_read(may_fail=True)
             raise
-        await self.release_read(may_fail=not is_copy)
+        await self._leave(policy, may_fail=not is_copy)
 
-    async def release_parts(self, parts: AsyncGenerator[Part, None]) -> AsyncGenerator[Part, None]:
-        """Yield the parts of a download once they may leave. `parts` must use `reading`."""
+    async def streaming(
+        self, policy: Policy, exec_id: str, parts: AsyncGenerator[Part, None]
+    ) -> AsyncGenerator[Part, None]:
+        """Admit a call with many responses, and yield each one once it may leave."""
         batch: list[Part] = []
         size_bytes = 0
-        async with contextlib.aclosing(parts):
+        async with self.passing(policy, exec_id), contextlib.aclosing(parts):
             async for part in parts:
                 batch.append(part)
                 size_bytes += part.ByteSize()
-                if self._handle.record.phase is Phase.STOPPED:  # the download holds the disk
+                if policy is not Policy.READ:
+                    await self._leave(policy, may_fail=False, has_data=size_bytes > 0)
+                elif self._handle.record.phase is Phase.STOPPED:  # the download holds the disk
                     await self._confirm()
                 elif self._has_programs() and size_bytes < _BATCH_BYTES:
                     continue
@@ -229,6 +137,166 @@ class Gate:
         for part in batch:
             yield part
 
+    async def _enter(self, policy: Policy, exec_id: str) -> None:
+        self._handle.load_execs()
+        key = key_of(exec_id) if exec_id else 0
+        if policy is Policy.SIGNAL:
+            self.ledger.expose(key, Exposure.SIGNAL)
+        if policy in (Policy.READ, Policy.READ_DISK):
+            await self.admit()
+            await self.commit()  # later, the call may hold the disk that a step needs
+        elif policy is not Policy.WATCH and (loss := self.ledger.observe(_attempt(key))):
+            await self.commit()
+            advice = "The next command or file call reports all losses, and ends this error"
+            raise self._error(f"{messages.describe(loss)}. {advice}")
+
+    async def _leave(self, policy: Policy, *, may_fail: bool, has_data: bool = True) -> None:
+        if policy in (Policy.STATUS, Policy.SIGNAL) or not has_data:
+            await self.commit()
+        elif policy is Policy.LOGS:  # a command that has ended must not run again either
+            self.recorder.require_copy(self.recorder.next_number - 1)
+            await self.release()
+        else:
+            await self.release_read(may_fail=may_fail)
+
+    # ── before a call ──
+
+    def turn(self, key: int) -> asyncio.Lock:
+        """Return the lock for the attempts of one call."""
+        return self._turns.setdefault(key, asyncio.Lock())
+
+    async def admit(self, key: int = 0, *, ignores_losses: bool = False) -> None:
+        """Return if a call that does not run on this node may run.
+
+        Raises:
+            SandboxRestoredError: The caller must learn of a loss.
+            PrismError: The call has run already, and a control node must read its result.
+        """
+        self._handle.load_execs()
+        attempt = Attempt(key, role=Role.PROBE) if ignores_losses else _attempt(key)
+        if attempt.role is not Role.CALLER and key and not ignores_losses:
+            attempt = Attempt(key, None, attempt.began_ms)  # a write is never a probe
+        if (decision := self.ledger.admit(attempt, _now_ms())) is None:
+            return
+        if isinstance(decision, Replay):
+            if caller.is_direct():
+                raise direct.refusal()
+            await self.commit()
+            text = f"this request has run already, as step {decision.step}"
+            metadata = {"step": str(decision.step)}
+            raise WrongStateError(text, reason=RESULT_IN_LOG, metadata=metadata)
+        if attempt.role is Role.SILENT:
+            await self.commit()
+            raise self._error("Repeat this download")
+        await self._refuse(decision, key)
+
+    async def diverged(self, key: int, text: str) -> NoReturn:
+        """Fail the call of a command whose second run has other output."""
+        if self.ledger.diverged(key):
+            decision = self.ledger.admit(_attempt(0)._replace(role=Role.CALLER), _now_ms())
+            if isinstance(decision, Refusal):
+                await self._refuse(decision, key)
+        await self.fail(messages.describe(Loss(calls=(Call(key, text, Exposure.DIVERGED),))))
+
+    async def _refuse(self, decision: Refusal, key: int) -> NoReturn:
+        text = messages.explain(decision, key)
+        if not decision.loss:
+            await self.fail(text)
+        if decision.is_new:
+            self._add_notice(messages.describe(decision.loss))
+        await self.commit()
+        raise self._error(text, decision.loss)
+
+    async def fail(self, text: str) -> NoReturn:
+        """Record and raise a loss that concerns only the current call."""
+        self._add_notice(text)
+        await self.commit()
+        raise self._error(text)
+
+    def _add_notice(self, text: str) -> None:
+        extra = {"sandbox": self._handle.record.sandbox_id}
+        logger.info("a recovery could not be hidden from a caller", extra=extra)
+        self.recorder.add_notice(text)
+
+    def _error(self, text: str, reported: Loss | None = None) -> SandboxRestoredError:
+        """Return an error. With a `reported` loss, it moves its client to the present epoch."""
+        wanted = self._handle.record.wanted
+        metadata = {"sandbox": wanted.name, "sandbox_id": wanted.sandbox_id, "retry": "no"}
+        event = f"the connection to sandbox {wanted.name} broke"
+        if (recovery := wanted.recovery) is not None:
+            event = f"sandbox {wanted.name} was restarted, because {recovery.message}"
+            metadata["cause"] = recovery.cause
+        if reported is not None:
+            metadata["lost_programs"] = "\n".join(messages.lost_programs(reported))
+            metadata["recoveries"] = str(self.ledger.epoch)
+        return SandboxRestoredError(f"{event}. {text}", metadata=metadata)
+
+    async def begin(
+        self, key: int, text: str, exposure: Exposure, *, is_retry: bool = False
+    ) -> None:
+        """Add an admitted call before it runs. If each run counts, wait for an output commit."""
+        is_retry = is_retry or caller.retry_age_ms() is not None
+        if self.ledger.begin(key, text, exposure, is_retry=is_retry):
+            await self._copy_checkpoint()
+            await self._confirm()
+
+    # ── ways out of the sandbox ──
+
+    @property
+    def can_change_volumes(self) -> bool:
+        """Whether a call can write to network storage, and the owner has not allowed repeats."""
+        spec = self._handle.spec
+        return not spec.repeat_with_network and any(not it.read_only for it in spec.volumes)
+
+    @property
+    def can_change_outside(self) -> bool:
+        """Whether commands can reach other machines, and the owner has not allowed repeats."""
+        spec = self._handle.spec
+        if spec.repeat_with_network:
+            return False
+        reverse_forwards = self._handle.connections.listeners.keys() - {spec.mark_port}
+        is_open = self._has_sent or bool(reverse_forwards) or self.can_change_volumes
+        return is_open or _can_bypass_proxy(spec)
+
+    async def before_sending(self) -> None:
+        """Wait until no running call can be repeated, because it sends more than a download."""
+        if not self._handle.spec.repeat_with_network:
+            self._has_sent = True
+            await self.before_opening()
+
+    async def before_opening(self) -> None:
+        """Do the same before a reverse forward or new network rules take effect."""
+        if self.can_change_outside:
+            self._handle.load_execs()
+            self.ledger.output(exposure=Exposure.NETWORK)
+            await self._copy_checkpoint()
+        await self._confirm()
+
+    async def before_connecting(self) -> None:
+        """Wait until a recovery would report that a client has connected to a port."""
+        self.ledger.connected()
+        await self._copy_checkpoint()
+        await self._confirm()
+
+    # ── before an answer ──
+
+    @property
+    def durable_step(self) -> int:
+        """The last step with changes that has its second copy; 0 if none is known."""
+        return self.recorder.last_copied_change
+
+    async def release(self, key: int = 0) -> None:
+        """Wait until the result of the call with a key, or other data, may leave the node."""
+        self.ledger.output(key)
+        await self.commit()
+
+    async def release_part(self, key: int) -> None:
+        """Do the same for a piece of a command's output. It waits only if other calls run."""
+        self.ledger.output(key)
+        # This needs no lease: a second run must begin with the same output.
+        if self._copied_version < self.ledger.version:
+            await self.commit()
+
     async def release_read(self, *, may_fail: bool = False) -> None:
         """Wait until something that was read from the files may leave the node.
 
@@ -236,56 +304,116 @@ class Gate:
             may_fail: Whether to fail if the machine is paused or saved, and so cannot tell its
                 changes. Otherwise the history gets a gap, which a recovery would report.
         """
+        self.ledger.output()
         if self._has_programs():
             await self.recorder.save_changes(may_fail=may_fail)
-        await self.release()
+        await self.commit()
 
     def _has_programs(self) -> bool:
         execs = self._handle.execs
-        return bool(self._running() or execs.has_orphans or execs.last_running())
+        return bool(self.ledger.running or execs.has_orphans or execs.last_running())
 
-    async def release_log(self, exec_id: str) -> None:
-        """Wait until a command cannot run again, because a reader of logs gets its output."""
-        exec_ = self._handle.execs.find(exec_id)
-        if exec_ is not None and exec_.record.step:
-            self.recorder.require_copy(exec_.record.step)
-        else:
-            self.calls.forbid(key_of(exec_id), pb.OBSTACLE_OVERLAP)
-        await self.wait_for_copies()
-
-    async def release(self) -> None:
-        """Wait until the result of a call may leave the node."""
-        for call in self._running():
-            if call.message.is_seen:  # the result may depend on that program's memory
-                self.calls.list(call, pb.OBSTACLE_BACKGROUND)
-        await self.wait_for_copies()
-
-    async def wait_for_copies(self) -> None:
-        """Wait until a recovery would find the steps and the listed calls so far.
+    async def commit(self) -> None:
+        """The output commit: wait until a recovery would find the steps and the checkpoint.
 
         Raises:
             SandboxGoneError: The sandbox goes on elsewhere, perhaps without them.
             WrongStateError: The log takes no more records.
         """
-        ended = {key: it for key, it in self.calls.open.items() if it.step}
         await self.recorder.wait_until_stored()
-        for call in ended.values():
-            if call.is_listed:
-                self.recorder.require_copy(call.step)
-        await self.recorder.copy_calls()
+        await self._copy_checkpoint()
         await self.recorder.wait_for_copies()
-        for key, call in ended.items():
-            if not call.message.is_behind:
-                self.calls.open.pop(key, None)
         await self._confirm()
+
+    async def _copy_checkpoint(self) -> None:
+        if self._copied_version < self.ledger.version:
+            try:
+                await self.before_append()
+            except OSError as error:
+                text = f"the node cannot record the call: {error.strerror or error}"
+                raise WrongStateError(text, reason="NOT_REPLICATED") from None
+            version = self._written_version
+            await self.recorder.wait_for_checkpoint(self._entry_number)
+            self._copied_version = max(self._copied_version, version)
 
     async def _confirm(self) -> None:
         await self._state.fence.confirm(self._handle)
         if self.recorder.is_abandoned:
             raise SandboxGoneError("the sandbox has left this node")
 
-    def _running(self) -> list[Call]:
-        return [it for it in self.calls.open.values() if not it.step]
+    # ── the events of the recorder (`StepListener`) ──
+
+    def step_added(self, number: int, key: int) -> None:
+        """Pass a new step on to the ledger."""
+        if self.ledger.step_added(number, key, _now_ms()):
+            self.recorder.require_copy(number)
+
+    async def before_append(self) -> None:
+        """Append the latest checkpoint to the log, unless it is there. Raises an OSError."""
+        async with self._writing:
+            if (version := self.ledger.version) != self._written_version:
+                data = msgspec.msgpack.encode(self.ledger.checkpoint())
+                log = self.recorder.open_log()
+                self._entry_number = await run_in_thread(
+                    self._append, log, self.recorder.stream.id, data
+                )
+                self._written_version = version
+
+    def _append(self, log: LogWriter, stream: str, data: bytes) -> int:
+        write_atomically(self._path, data, durable=False)
+        return append_checkpoint(log, stream, data, _now_ms())
+
+    def steps_stored(self, number: int) -> None:
+        """Pass on that the log has the steps up to this one."""
+        self.ledger.steps_stored(number)
+
+    def call_dropped(self, key: int) -> None:
+        """Pass on that a call has ended without a step."""
+        self.ledger.drop(key)
+
+    def started(self, *, is_moved: bool) -> None:
+        """Pass on that the sandbox has started; `is_moved`: on this node, without a recovery."""
+        self.ledger.started()
+        if is_moved:
+            self.ledger.forget_recovery()
+
+    def adopted(self, execs: Sequence[Exec]) -> None:
+        """Make the ledger's calls those that an earlier agent process has left."""
+        records = {
+            key_of(it.record.exec_id): it.record
+            for it in execs
+            if not (it.record.restarts or it.record.helper or it.record.exec_id == MAIN_ID)
+        }
+        for key in self.ledger.running:
+            if key not in records:  # it has never started, or is a file call
+                self.ledger.drop(key)
+        for key, it in records.items():
+            is_open = it.step >= self.recorder.next_number or not (it.step or it.settled)
+            if is_open and key not in self.ledger.calls:
+                exposure = exposure_of(has_terminal=bool(it.terminal), is_detached=it.detached)
+                self.ledger.begin(key, "", exposure, is_retry=False)
+
+
+def exposure_of(*, has_terminal: bool, is_detached: bool) -> Exposure:
+    """Return the exposure that a command has by its kind."""
+    if has_terminal:
+        return Exposure.TERMINAL
+    return Exposure.BACKGROUND if is_detached else Exposure.NONE
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _attempt(key: int) -> Attempt:
+    """Return the current call's attempt, as its metadata describes it."""
+    age_ms = caller.retry_age_ms()
+    began_ms = None if age_ms is None else _now_ms() - age_ms
+    text, _, step = caller.known_recoveries().partition(".")
+    epoch = parse_integer(text) if text else None
+    if epoch in _ROLES:
+        return Attempt(key, None, began_ms, role=_ROLES[epoch])
+    return Attempt(key, epoch, began_ms, parse_integer(step or "0"))
 
 
 def _can_bypass_proxy(spec: sandbox_pb2.SandboxSpec) -> bool:

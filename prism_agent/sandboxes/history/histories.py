@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from functools import partial
 from typing import Final
 
@@ -13,10 +13,11 @@ from prism_agent.data.logs.store import LogStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import plain_name
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES
+from prism_agent.gate.policies import Policy
 from prism_agent.linux.node_size import MEMORY_BYTES
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.history.gate import Gate, Part
+from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.marks import MarkServer
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.tracking import Tracking
@@ -98,7 +99,8 @@ class Histories:
         if handle.spec.HasField("history"):
             self._recorders[handle.record.sandbox_id] = recorder = Recorder(self, handle)
             if recorder.is_restorable:
-                self._gates[handle.record.sandbox_id] = Gate(self.state, recorder)
+                recorder.listener = gate = Gate(self.state, recorder)
+                self._gates[handle.record.sandbox_id] = gate
             if handle.spec.mark_port:
                 self._start(MarkServer(recorder).run)
 
@@ -119,31 +121,15 @@ class Histories:
     def reading(
         self, sandbox_id: str, *, is_copy: bool = False
     ) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return `Gate.reading`, if the sandbox is restorable."""
-        gate = self.gate(sandbox_id)
-        return contextlib.nullcontext() if gate is None else gate.reading(is_copy=is_copy)
-
-    def release_parts(
-        self, sandbox_id: str, parts: AsyncGenerator[Part, None]
-    ) -> contextlib.aclosing[AsyncGenerator[Part, None]]:
-        """Pass a download through `Gate.release_parts`, if the sandbox is restorable."""
-        gate = self.gate(sandbox_id)
-        return contextlib.aclosing(parts if gate is None else gate.release_parts(parts))
-
-    async def raise_if_missing(self, sandbox_id: str, exec_id: str = "") -> None:
-        """Call `Gate.raise_if_missing`, if the sandbox is restorable."""
-        if (gate := self.gate(sandbox_id)) is not None:
-            await gate.raise_if_missing(exec_id)
+        """Pass the gate with a call that takes the disk, if the sandbox is restorable."""
+        if (gate := self.gate(sandbox_id)) is None:
+            return contextlib.nullcontext()
+        return gate.passing(Policy.READ_DISK, is_copy=is_copy)
 
     async def before_opening(self, sandbox_id: str) -> None:
         """Call `Gate.before_opening`, if the sandbox is restorable."""
         if (gate := self.gate(sandbox_id)) is not None:
             await gate.before_opening()
-
-    async def wait_for_copies(self, sandbox_id: str) -> None:
-        """Call `Gate.wait_for_copies`, if the sandbox is restorable."""
-        if (gate := self.gate(sandbox_id)) is not None:
-            await gate.wait_for_copies()
 
     async def before_sending(self, sandbox_id: str) -> None:
         """Call `Gate.before_sending`, if the sandbox is restorable."""

@@ -15,25 +15,24 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from prism.agent.v1 import calls_pb2
 from prism.history.v1 import history_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.calls import latest_calls, stream_of_calls
+from prism_agent.data.logs.calls import stream_of_calls
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
+from prism_agent.gate.model import key_of
 from prism_agent.reconciler.model import Phase, Stream
 from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
-from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_agent.sandboxes.execs.start_command import MAIN_ID, main_argv
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
 from prism_agent.sandboxes.history.appender import CUT, PendingStep, StepAppender, step_of_exec
-from prism_agent.sandboxes.history.calls import Call, CallTable, key_of, now_ms
 from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     FileCall,
@@ -63,8 +62,9 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import SNAPSHOT, is_step_of, without_owner
+from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
-from prism_contract.threads import join, run_in_thread
+from prism_contract.threads import join
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -100,6 +100,28 @@ class RecorderHost(Protocol):
         """Start a task that runs `Recorder.work`."""
 
 
+class StepListener(Protocol):
+    """Follows the steps of a restorable sandbox. `Gate` implements this."""
+
+    def step_added(self, number: int, key: int) -> None:
+        """A step has got its number. `key` is that of the call that ends with it, or 0."""
+
+    async def before_append(self) -> None:
+        """The steps so far are about to be appended. An OSError turns them into gaps."""
+
+    def steps_stored(self, number: int) -> None:
+        """The log has the steps up to this one."""
+
+    def call_dropped(self, key: int) -> None:
+        """A call has ended without a step."""
+
+    def started(self, *, is_moved: bool) -> None:
+        """The sandbox has started. `is_moved`: first on this node, but without a recovery."""
+
+    def adopted(self, execs: Sequence[Exec]) -> None:
+        """These execs of an earlier agent process are about to get their steps."""
+
+
 class Recorder:
     """The history of one sandbox on this node. All methods run on the event loop."""
 
@@ -114,20 +136,17 @@ class Recorder:
         #: With a gap: the monotonic time of the first step without files.
         self.gap_since_s = time.monotonic()
         self.tracker: Tracking | None = None
-        self._log: LogWriter | None = None
+        #: None until the first call of `open_log`.
+        self.log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
         self._project = handle.record.wanted.project
         self._appender = StepAppender(handle.record.sandbox_id, handle.spec, self._project)
         recovery = handle.record.wanted.recovery
-        #: Empty unless the sandbox is restorable.
-        self.calls = CallTable(self._directory, recovery.calls if recovery else b"")
-        #: Whether the sandbox has recovered, and no command has finished since.
-        self.awaits_repeats = recovery is not None
+        #: None unless the sandbox is restorable.
+        self.listener: StepListener | None = None
         #: As in prism.sandbox.v1.ExecStarted.
         self.run = 1 + (recovery.count if recovery else 0)
         self._appender.run = self.run if self.is_restorable else 0
-        #: The last record of `calls` that has its second copy.
-        self._copied_calls = -1
         #: In a restorable sandbox: the monotonic time when the last command with a result ended.
         self._command_ended_s = 0.0
         #: Whether the last step is an end.
@@ -157,7 +176,7 @@ class Recorder:
     def _continue_stream(self) -> None:
         """Find the steps that an earlier agent process has stored."""
         try:
-            log = self._open_log()
+            log = self.open_log()
         except (OSError, PrismError) as error:
             self.gap = f"its log cannot be read: {error}"
             return
@@ -174,23 +193,21 @@ class Recorder:
                 flags = log.column(stream, segment.ENTRY_FLAGS)
                 if (position := bytes(it & segment.HAS_FILES > 0 for it in flags).rfind(1)) >= 0:
                     self._appender.files_number = log.entry_at(stream, position).number
-        if self.is_restorable:
-            for call in latest_calls(log, stream, {*self.calls.open, *self.calls.interrupted}):
-                self.calls.finish(call)
         has_ended = last is not None and self.has_ended
         is_rebooted = self.handle.record.boot_id != boot_id()
         # Callers may know the numbers of steps that the reboot has lost. A recovery tells them.
         if is_rebooted and not (has_ended or self.is_restorable):
             self.next_number += SKIPPED_STEPS
 
-    def _open_log(self) -> LogWriter:
-        self._log = self._log or self._node.logs.attach(self.stream.log)
-        return self._log
+    def open_log(self) -> LogWriter:
+        """Return the log of the sandbox. Raises an OSError or a PrismError."""
+        self.log = self.log or self._node.logs.attach(self.stream.log)
+        return self.log
 
     def close(self) -> None:
         """Release the log, because the sandbox is gone."""
-        if self._log is not None:
-            self._node.logs.detach(self._log)
+        if self.log is not None:
+            self._node.logs.detach(self.log)
 
     @property
     def stream(self) -> Stream:
@@ -204,9 +221,14 @@ class Recorder:
         """The number of the last step that is in a log, unless there is a `gap`."""
         return max(0, self._processed_number)
 
+    @property
+    def last_copied_change(self) -> int:
+        """The number of the last step with changes that has its second copy; 0 if unknown."""
+        return max(0, min(self._appender.changed_number, self._copied_number))
+
     def may_lack_data(self, step: int) -> bool:
         """Return whether the files of a step may need data that all replicas have lost."""
-        return self._log is not None and self._log.may_lack_data(self.stream.id, step)
+        return self.log is not None and self.log.may_lack_data(self.stream.id, step)
 
     @property
     def problem(self) -> str | None:
@@ -242,16 +264,9 @@ class Recorder:
         await self._learn_secrets()
         return await self._appender.redactor.name(truncate_argv(argv, _NAME_LENGTH))
 
-    def begin_call(self, key: int, text: str) -> Call:
-        """Add a call that may change files from now on to `calls`."""
-        unread = (it.step.number for it in self._unread if it.layers is None)
-        first_step = next(unread, self.next_number)
-        message = calls_pb2.OpenCall(key=key, text=text, runs=1, first_step=first_step)
-        return self.calls.begin(message)
-
     def has_unread_files(self) -> bool:
         """Return whether a step needs the files as they are now."""
-        _ = self.handle.execs  # the first use calls `adopt`
+        self.handle.load_execs()
         return any(each.layers is None for each in self._unread)
 
     async def wait_for_files(self) -> None:
@@ -271,7 +286,7 @@ class Recorder:
 
     async def wait_until_stored(self) -> None:
         """Wait until the steps that have ended before this call are stored, or have failed."""
-        self.handle.execs.listed(with_helpers=False)  # this calls `adopt`
+        self.handle.load_execs()
         number = self.next_number - 1
         while self._processed_number < number and not self.is_idle.is_set():
             await self._progress.wait()
@@ -302,7 +317,7 @@ class Recorder:
         if not self.is_restorable:
             return
         await self.wait_until_stored()
-        if self._appender.unstored or (self.gap and self._log is None):
+        if self._appender.unstored or (self.gap and self.log is None):
             name = self.handle.record.wanted.name
             text = f"the last step of sandbox {name} would be lost with its node: {self.gap}"
             raise WrongStateError(text, reason="NOT_REPLICATED")
@@ -311,26 +326,18 @@ class Recorder:
         await self._wait_for_copy_of(min(self._required_number, self.last_stored))
 
     async def _wait_for_copy_of(self, number: int) -> None:
-        if number > self._copied_number and self._log is not None:
+        if number > self._copied_number and self.log is not None:
             await self.wait_for_entry(self.stream.id, number)
             self._copied_number = max(self._copied_number, number)
 
     async def wait_for_entry(self, stream: str, number: int) -> None:
         """Call `LogStore.wait_for_copies` for an entry of any stream in this sandbox's log."""
         epoch = self.stream.log_epoch
-        await self._node.logs.wait_for_copies(self._open_log(), stream, number, epoch)
+        await self._node.logs.wait_for_copies(self.open_log(), stream, number, epoch)
 
-    async def copy_calls(self) -> None:
-        """Wait until a recovery would find the listed calls. Raises like `wait_for_copies`."""
-        if not self.calls.is_written:
-            try:
-                await run_in_thread(self.calls.write, self._open_log(), self.stream.id)
-            except OSError as error:
-                text = f"the node cannot record the call: {error.strerror or error}"
-                raise WrongStateError(text, reason="NOT_REPLICATED") from None
-        if (number := self.calls.record_number) > self._copied_calls:
-            await self.wait_for_entry(stream_of_calls(self.stream.id), number)
-            self._copied_calls = max(self._copied_calls, number)
+    async def wait_for_checkpoint(self, number: int) -> None:
+        """Wait until an entry in the stream of the gate's checkpoints has its second copy."""
+        await self.wait_for_entry(stream_of_calls(self.stream.id), number)
 
     async def save_changes(self, *, may_fail: bool = False) -> None:
         """Add a step if the files may have changed since the last one.
@@ -352,8 +359,6 @@ class Recorder:
 
     def add_notice(self, loss: str) -> None:
         """Record that a caller is told of a loss."""
-        extra = {"sandbox": self.handle.record.sandbox_id}
-        logger.info("a recovery could not be hidden from a caller", extra=extra)
         if not self.has_ended:
             step = _new_step(pb.STEP_KIND_NOTICE)
             step.end_time.CopyFrom(step.start_time)
@@ -375,8 +380,8 @@ class Recorder:
         if self.is_restorable and self.is_leaving and exec_ in self.handle.execs.last_running():
             exec_.record.interrupted = True  # also if it has handled SIGTERM
         if _is_in_background(exec_) and (exec_.record.interrupted or exec_.lost):
-            if not (self.is_abandoned or self.is_leaving):
-                self.calls.drop(key_of(exec_.record.exec_id))
+            if not self.is_leaving:
+                self.drop_call(key_of(exec_.record.exec_id))
             return
         if not exec_.record.helper and not exec_.record.step:
             exec_.record.step = self._add(self._describe(exec_), exec_)
@@ -396,8 +401,8 @@ class Recorder:
         if (head := self._head) is None or self.is_abandoned:
             return
         own = [each for each in execs if each.record.start_time_s >= head.began_s]
-        if self.is_restorable:
-            self._adopt_calls(own)
+        if self.listener is not None:
+            self.listener.adopted(own)
         by_number = {each.record.step: each for each in own if each.record.step}
         numbers = set(by_number)
         # Without these two, an answer would leave although no step has the present files.
@@ -424,7 +429,7 @@ class Recorder:
             else:
                 self._adopt_file_call(ended_calls[number])
         for call in file_calls:
-            if not call.number and call.key not in self.calls.finished:
+            if not call.number and call.key not in self._stored_calls():
                 self._mark_unread_as_overlapping()
                 self._adopt_file_call(call)
         if file_calls:
@@ -439,22 +444,10 @@ class Recorder:
         step.end_time.CopyFrom(step.start_time)
         self._add_file_call(step, call.key, call.response)
 
-    def _adopt_calls(self, execs: Sequence[Exec]) -> None:
-        records = (
-            it.record for it in execs if not (it.record.restarts or it.record.exec_id == MAIN_ID)
-        )
-        by_key = {key_of(it.exec_id): it for it in records}
-        for key, call in [*self.calls.open.items()]:
-            if key not in by_key and not call.step:  # it has never started, or is a file call
-                self.calls.drop(key)
-        for key, record in by_key.items():
-            is_open = record.step >= self.next_number or not (record.step or record.settled)
-            if is_open and key not in self.calls.open and not record.helper:
-                message = self.begin_call(key, "").message
-                if record.terminal:
-                    message.obstacle = calls_pb2.OBSTACLE_TERMINAL
-                elif record.detached:
-                    message.obstacle = calls_pb2.OBSTACLE_BACKGROUND
+    def _stored_calls(self) -> set[int]:
+        """Return the keys of the calls that have a step. Reads only the index of the log."""
+        stored = self.log.column(self.stream.id, segment.ENTRY_CALL) if self.log else ()
+        return {*stored, *(it.call for it in self._unread)}
 
     def _describe(self, exec_: Exec) -> pb.Step:
         step = step_of_exec(exec_)
@@ -501,12 +494,12 @@ class Recorder:
             self._changing.discard(call)
             if responses:
                 self._add_file_call(step, call, responses[0])
+            elif is_step and not is_atomic:
+                self._add_file_call(step, call, None)
             elif is_step:
-                self._add_file_call(step, 0 if is_atomic else call, None)
+                self.drop_call(call)
+                self._add_file_call(step, 0, None)
             self._record_file_calls()
-            # On a node that it has left, the call must stay listed if a step has a part of it.
-            if call not in self.calls.finished and not self.is_abandoned:
-                self.calls.drop(call)
 
     async def mark(self, claim: Sequence[str]) -> pb.Step:
         """Record a step that a program asks for. Return it when its files are read."""
@@ -527,17 +520,17 @@ class Recorder:
         # This loads the execs, so that `adopt` records earlier steps first.
         for each in self.handle.execs.listed(with_helpers=False):
             if each.record.interrupted or each.lost:  # the sandbox has stayed on this node
-                self.calls.drop(key_of(each.record.exec_id))
-        self.calls.set_connections(exist=False)
+                self.drop_call(key_of(each.record.exec_id))
         record = self.handle.record
         step = _new_step(pb.STEP_KIND_START)
         image = without_owner(self.handle.spec.image)
         recovery = record.wanted.recovery
         is_recovery = recovery is not None and record.is_first_start and not record.wanted.resumes
+        if self.listener is not None:
+            is_moved = self._head is None and recovery is not None and not is_recovery
+            self.listener.started(is_moved=is_moved)
         if self._head is None:
             self._head = Head(began_s=time.time())
-            if recovery is not None and not is_recovery:
-                self.calls.forget_recovery()
             record_file_calls(self._directory, [])
         layers = record.layers if has_new_disk and not record.began_with_disk else None
         is_origin = has_new_disk and not is_step_of(image, record.sandbox_id)
@@ -582,7 +575,11 @@ class Recorder:
             each.step.overlaps |= each.layers is None
 
     def _add(
-        self, step: pb.Step, exec_: Exec | None = None, layers: tuple[str, ...] | None = None
+        self,
+        step: pb.Step,
+        exec_: Exec | None = None,
+        layers: tuple[str, ...] | None = None,
+        key: int = 0,
     ) -> int:
         if step.kind != pb.STEP_KIND_START and self.is_abandoned:
             return 0
@@ -595,20 +592,19 @@ class Recorder:
         if exec_ is not None and self.is_restorable and exec_.record.exec_id != MAIN_ID:
             is_cut_off = self.is_leaving and (exec_.record.interrupted or exec_.lost)
             if not is_cut_off:
-                self._finish_call(key_of(exec_.record.exec_id))
-                self.awaits_repeats = False
+                key = key_of(exec_.record.exec_id)
                 self._command_ended_s = time.monotonic()
-                # Commands can talk to each other, so this result may depend on their first runs.
-                self.calls.forbid_running(calls_pb2.OBSTACLE_OVERLAP)
+        self._unread[-1].call = key
+        if self.listener is not None:
+            self.listener.step_added(step.number, key)
         if self.is_idle.is_set():
             self.is_idle.clear()
             self._node.wake(self)
         return step.number
 
     def _add_file_call(self, step: pb.Step, key: int, response: bytes | None) -> None:
-        if self._add(step) and key:
+        if self._add(step, key=key) and key:
             self._unread[-1].response = response
-            self._finish_call(key)
 
     def _record_file_calls(self) -> None:
         steps = (it for it in self._unread if it.step.kind == pb.STEP_KIND_FILE_CALL)
@@ -618,10 +614,10 @@ class Recorder:
         calls += (FileCall(key=it) for it in self._changing)
         record_file_calls(self._directory, calls)
 
-    def _finish_call(self, key: int) -> None:
-        self._unread[-1].call = key
-        number = self._unread[-1].step.number
-        self.calls.finish(calls_pb2.FinishedCall(key=key, step=number, time_ms=now_ms()))
+    def drop_call(self, key: int) -> None:
+        """Report a call that has no step. If the sandbox has left, the next node must know it."""
+        if self.listener is not None and not self.is_abandoned:
+            self.listener.call_dropped(key)
 
     # ── the background task ──
 
@@ -641,6 +637,8 @@ class Recorder:
                 self._node.gaps += len(ended) if self.gap else 0
                 self._record_unstored()
                 self._processed_number = ended[-1].step.number
+                if self.listener is not None and not (self._appender.unstored or self.is_abandoned):
+                    self.listener.steps_stored(self._processed_number)
                 self._progress.notify()
         except Exception:  # the history must never end the agent
             logger.exception(
@@ -685,13 +683,15 @@ class Recorder:
         ended = self._unread[:1]
         log = None
         try:
-            log = self._open_log()
+            log = self.open_log()
             if last := log.last_entry(self.stream.id):
                 # If the log needed a repair after a restart, `adopt` has repeated stored steps.
                 appender.unstored = [it for it in appender.unstored if it.number > last.number]
                 self.next_number = max(self.next_number, last.number + 1)
                 if ended[0].step.number <= last.number:
                     return ended
+            if self.listener is not None:
+                await self.listener.before_append()
             self._check_quota(1)
             # They also share a failure. Otherwise a broken machine would boot for each of them.
             ended = _steps_sharing_files(listed)
@@ -737,6 +737,9 @@ class Recorder:
 
     async def _find_programs(self) -> None:
         appender = self._appender
+        if appender.has_start_command and (running := self.handle.running) is not None:
+            argv = main_argv(self.handle.spec, running.config)
+            appender.has_start_command = not only_keeps_alive(argv)
         if self._unread[-1].step.kind == pb.STEP_KIND_START:
             appender.programs = Programs()
             appender.memory_files = []
@@ -763,14 +766,6 @@ class Recorder:
         # One function does both, because handing work to a thread costs as much as a small step.
         def store() -> str | None:
             changes, paths = tracker.read(source, below, spec, self._check_quota, is_new=is_new)
-            if not is_new and (changes.record.delta or changes.record.delta_chunks):
-                # Each replica with this step must know whose unfinished changes it may have.
-                self.calls.list_others(ended[0].step.number)
-                try:
-                    self.calls.write(log, stream)
-                except OSError:
-                    self.tracker = None  # the log will lack these changes
-                    raise
             return self._appender.append(log, stream, ended, changes, paths=paths)
 
         gap = await node.layers.run_save(project, store, source)

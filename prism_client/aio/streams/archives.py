@@ -200,6 +200,7 @@ async def send(
             is_open = await in_time(call.write(request))
             on_sent(part)
         response: pb.WriteArchiveResponse = await in_time(call.finish())
+        connection.note_durable_step(first.sandbox, response.durable_step)
         return response
     except asyncio.TimeoutError as error:
         if isinstance(error, OSError) and error.errno:  # ETIMEDOUT from reading the archive

@@ -195,6 +195,7 @@ class ExecStream:
             self._reconnection.reset()
             kind = response.WhichOneof("response")
             if kind == "exit":
+                self._connection.note_durable_step(self._sandbox, response.exit.durable_step)
                 self.is_connected = False
                 if self._start is not None and response.exit.reason == "DISCONNECTED":
                     text = f"command {self.exec_id} was killed while the connection was broken"
@@ -339,6 +340,7 @@ class ExecStream:
         if started.run:
             self._follow_run(started)
         if started.HasField("exit"):
+            self._connection.note_durable_step(self._sandbox, started.exit.durable_step)
             self._inlined = [started.exit, *started.output[::-1]]
         self._call = call
         self._opened_at_s = time.monotonic()
@@ -370,7 +372,6 @@ class ExecStream:
                 self.discard_output()
         # The node may still be comparing, so the run changes only with the next output.
         self._received.run = self._received.run or started.run
-        self._received.is_listed = started.is_listed
 
     async def _first_response(self, call: RequestStream, link: Link) -> Any:
         """Return the first response. It comes when the sandbox runs.

@@ -5,15 +5,23 @@ share one fault.
 """
 
 import asyncio
+import random
 from pathlib import Path
 
+import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncPrism, AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, NotFoundError, SandboxRestoredError
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.image_names import step_name
 from tests import needs
-from tests.integration.node_loss.cases import Fault, fails, files_in_memory_are_named, held
+from tests.integration.node_loss.cases import (
+    Fault,
+    fails,
+    files_in_memory_are_named,
+    find_process,
+    held,
+)
 from tests.rigs.node_loss import Lab, run_lab
 from tests.rigs.waiting import until, until_result
 
@@ -101,11 +109,51 @@ async def _what_a_helper_has_written_stays(lab: Lab, fault: Fault) -> None:
     assert await sandbox.files.read("a") == "1\n"
 
 
-async def _a_start_command_starts_again(lab: Lab, fault: Fault) -> None:
+async def _a_stateless_start_command_starts_again(lab: Lab, fault: Fault) -> None:
     command = ["sh", "-c", "echo started >> a; sleep 600"]
     sandbox = await lab.create(start_command=command, ready_check="pgrep -x sleep", stateless=True)
     await fault()
     assert (await sandbox.exec("cat a")).stdout == "started\nstarted\n"
+
+
+async def _so_does_one_that_only_waits(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create(start_command=["sleep", "infinity"])
+    await fault()
+    await sandbox.exec("true")
+
+
+async def _another_start_command_is_a_loss(lab: Lab, fault: Fault) -> None:
+    command = ["sh", "-c", "echo task > a; sleep 600"]
+    sandbox = await lab.create(start_command=command, ready_check="pgrep -x sleep")
+    await sandbox.exec("echo done >> a")
+    await fault()
+    await fails(sandbox, sandbox.files.read("a"), "start command has run again")
+
+
+async def _each_call_from_before_a_loss_fails(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec("sleep 600 >/dev/null 2>&1 &")
+    slow = lab.begin(sandbox.exec("sleep 601; pgrep -f 'sleep 60[0]'"))
+    await until_result(sandbox.execs, lambda found: any(it.is_running for it in found))
+    repeat = lab.hold(sandbox.id, "requested", node=1)
+    await fault()
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await sandbox.files.exists("a")
+    repeat.unlink()
+    await fails(sandbox, slow, "sleep 600")
+
+
+async def _a_failed_file_call_has_shown_the_files(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec("touch x")
+    pause = f"602.{random.getrandbits(64)}"
+    call = lab.begin(sandbox.exec(f"rm x; sleep {pause}"))
+    await until(lambda: asyncio.to_thread(find_process, "sleep", pause))
+    with pytest.raises(NotFoundError):
+        await sandbox.files.move("x", "y")
+    await fault()
+    await fails(sandbox, call, f"{pause}` was interrupted")
+    assert not await sandbox.files.exists("x")
 
 
 async def _a_way_out_forbids_a_repeat(lab: Lab, fault: Fault, *, allows: bool = False) -> None:
@@ -172,7 +220,11 @@ async def test_a_loss_is_an_error_in_plain_words_and_all_else_is_hidden(
         files_in_memory_are_named,
         _what_a_read_has_shown_stays,
         _what_a_helper_has_written_stays,
-        _a_start_command_starts_again,
+        _a_stateless_start_command_starts_again,
+        _so_does_one_that_only_waits,
+        _another_start_command_is_a_loss,
+        _each_call_from_before_a_loss_fails,
+        _a_failed_file_call_has_shown_the_files,
         _a_way_out_forbids_a_repeat,
         _the_owner_can_allow_that_repeat,
         _a_truncated_result_is_never_an_answer,
@@ -239,3 +291,28 @@ async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
         await plain.exec("true")
         await fails(with_server, with_server.exec("true"), "`sleep 600`")
         await fails(with_cache, with_cache.exec("true"), "are gone: `/dev/shm/cache`")
+
+
+async def test_a_write_whose_second_copy_is_lost_too_is_reported(
+    tmp_path: Path, slack: int
+) -> None:
+    async with run_lab(tmp_path, slack) as lab:
+        sandboxes = [await lab.create() for _ in range(3)]
+        for each in sandboxes:
+            await each.exec("echo 1 > a")
+        replicas = [lab.cluster.agents[it].data_dir for it in ("two", "logs")]
+
+        def segments() -> set[Path]:
+            return {file for it in replicas for file in it.glob("steps/log-*/*")}
+
+        before = segments()
+        await sandboxes[0].exec("echo 2 > a")
+        await sandboxes[1].files.write("a", "2")
+        await sandboxes[2].files.remove("a")
+        await lab.agents["one"].kill()
+        for path in segments() - before:
+            path.unlink()
+        await lab.strike("kill")
+        for each in sandboxes:
+            await fails(each, each.files.read("a"), "latest changes to its files are lost")
+            assert await each.files.read("a") == "1\n"

@@ -6,6 +6,9 @@ As in `test_losses`, the cases of a test share one fault.
 import asyncio
 import contextlib
 import hashlib
+import os
+import random
+import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -17,7 +20,13 @@ from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream
 from tests import needs
-from tests.integration.node_loss.cases import Fault, fails, files_in_memory_are_named, held
+from tests.integration.node_loss.cases import (
+    Fault,
+    fails,
+    files_in_memory_are_named,
+    find_process,
+    held,
+)
 from tests.rigs.node_loss import Lab, run_lab
 from tests.rigs.waiting import until
 
@@ -56,9 +65,11 @@ async def _a_repeat_that_is_behind_blocks_nothing(
     lab: Lab, fault: Fault, *, disconnects: bool = False
 ) -> None:
     sandbox = await lab.create()
-    process = await sandbox.start_exec("exec 2>/dev/null; sleep 600; echo ready; sleep 600")
+    pause = f"600.{random.getrandbits(64)}"
+    process = await sandbox.start_exec(f"exec 2>/dev/null; sleep {pause}; echo ready; sleep 600")
     # Only the first run gets the signal, and prints.
-    await sandbox.exec("until kill $(pgrep -x sleep); do sleep 0.1; done", helper=True)
+    await until(lambda: asyncio.to_thread(find_process, "sleep", pause))
+    os.kill(find_process("sleep", pause), signal.SIGTERM)
     lines = process.lines()
     assert await anext(lines) == "ready"
     await fault()
@@ -188,6 +199,7 @@ async def _a_lost_command_is_not_just_absent(lab: Lab, fault: Fault) -> None:
     connection = vars(sandbox)["_connection"]
     for call in (
         sandbox.execs,
+        lambda: anext(_stream(sandbox, "WatchExecs", pb.WatchExecsRequest(sandbox=sandbox.id))),
         lambda: connection.call(lambda it: it.sandboxes.GetExec, pb.GetExecRequest(**names)),
         lambda: connection.call(
             lambda it: it.sandboxes.KillExec, pb.KillExecRequest(**names, signal=9)

@@ -34,11 +34,11 @@ async def _hold(recorder: Recorder, point: str) -> None:
 def _wrap(owner: type, name: str, before: str = "", after: str = "") -> None:
     original = getattr(owner, name)
 
-    async def held(self: Any, *arguments: Any) -> Any:
+    async def held(self: Any, *arguments: Any, **options: Any) -> Any:
         gate = vars(self).get("_gate", self)
         recorder = getattr(gate, "recorder", gate)
         await _hold(recorder, before)
-        result = await original(self, *arguments)
+        result = await original(self, *arguments, **options)
         await _hold(recorder, after)
         return result
 
@@ -48,27 +48,28 @@ def _wrap(owner: type, name: str, before: str = "", after: str = "") -> None:
 def install() -> None:
     """Add the points."""
     _wrap(Gate, "admit", before="arrived")
-    _wrap(Gate, "raise_if_missing", before="looked_up")
+    _wrap(Gate, "_enter", before="looked_up")
     _wrap(GatedCommand, "start", before="requested")
     _wrap(GatedCommand, "release_start", before="launched", after="running")
     _wrap(Recorder, "_store", before="ran")
     _wrap(Recorder, "_store_with_files", after="stored")
     _wrap(Recorder, "wait_for_copies", after="copied")
     _wrap(Gate, "release", after="released")
-    release_parts = Gate.release_parts
+    _wrap(Gate, "release_read", after="released")
+    streaming = Gate.streaming
 
-    async def hold_parts(self: Gate, parts: Any) -> AsyncIterator[Any]:
-        async with contextlib.aclosing(release_parts(self, parts)) as released:
+    async def hold_parts(self: Gate, *arguments: Any) -> AsyncIterator[Any]:
+        async with contextlib.aclosing(streaming(self, *arguments)) as released:
             async for part in released:
                 yield part
                 await _hold(self.recorder, "running")
 
-    mock.patch.object(Gate, "release_parts", hold_parts).start()
+    mock.patch.object(Gate, "streaming", hold_parts).start()
 
 
 def keep_few_keys() -> None:
     """Let a few calls evict a key."""
-    mock.patch("prism_agent.sandboxes.history.calls.CALLS_KEPT_MAX", 3).start()
+    mock.patch("prism_agent.gate.ledger.CALLS_KEPT_MAX", 3).start()
 
 
 def plant_early_answer() -> None:

@@ -108,6 +108,7 @@ class Recording:
             has_processes=False,
             footprint=None,
             execs=Fake(listed=lambda **_: ()),
+            load_execs=lambda: None,
             execs_or_none=None,
             grace=None,
             end_reason=None,

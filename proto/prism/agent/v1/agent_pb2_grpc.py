@@ -452,7 +452,7 @@ class AgentServiceStub(object):
         self.RemoveFile = channel.unary_unary(
                 '/prism.agent.v1.AgentService/RemoveFile',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.SerializeToString,
-                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.FromString,
                 _registered_method=True)
         self.MakeLink = channel.unary_unary(
                 '/prism.agent.v1.AgentService/MakeLink',
@@ -726,7 +726,7 @@ def add_AgentServiceServicer_to_server(servicer, server):
             'RemoveFile': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveFile,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.FromString,
-                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.SerializeToString,
             ),
             'MakeLink': grpc.unary_unary_rpc_method_handler(
                     servicer.MakeLink,
@@ -1236,7 +1236,7 @@ class AgentService(object):
             target,
             '/prism.agent.v1.AgentService/RemoveFile',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.SerializeToString,
-            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

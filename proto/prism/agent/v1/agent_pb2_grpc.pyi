@@ -246,7 +246,7 @@ class AgentServiceStub:
     """Same as SandboxService.MakeDirectory."""
     MoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.MoveFileRequest, _sandbox_pb2.FileInfo]
     """Same as SandboxService.MoveFile."""
-    RemoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _empty_pb2.Empty]
+    RemoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _sandbox_pb2.RemoveFileResponse]
     """Same as SandboxService.RemoveFile."""
     MakeLink: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.MakeLinkRequest, _sandbox_pb2.FileInfo]
     """Same as SandboxService.MakeLink."""
@@ -298,7 +298,7 @@ class AgentServiceAsyncStub(AgentServiceStub):
     """Same as SandboxService.MakeDirectory."""
     MoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.MoveFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Same as SandboxService.MoveFile."""
-    RemoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    RemoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _sandbox_pb2.RemoveFileResponse]  # type: ignore[assignment]
     """Same as SandboxService.RemoveFile."""
     MakeLink: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.MakeLinkRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Same as SandboxService.MakeLink."""
@@ -455,7 +455,7 @@ class AgentServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _sandbox_pb2.RemoveFileRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+    ) -> _typing.Union[_sandbox_pb2.RemoveFileResponse, _abc.Awaitable[_sandbox_pb2.RemoveFileResponse]]:
         """Same as SandboxService.RemoveFile."""
 
     @_abc_1.abstractmethod

@@ -15,25 +15,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aprism/agent/v1/calls.proto\x12\x0eprism.agent.v1\"\xab\x01\n\x08OpenCall\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0c\n\x04runs\x18\x03 \x01(\r\x12\x0f\n\x07is_seen\x18\x04 \x01(\x08\x12*\n\x08obstacle\x18\x05 \x01(\x0e\x32\x18.prism.agent.v1.Obstacle\x12\x17\n\nfirst_step\x18\x06 \x01(\x03H\x00\x88\x01\x01\x12\x11\n\tis_behind\x18\x07 \x01(\x08\x42\r\n\x0b_first_step\"\x83\x01\n\x06Losses\x12\x10\n\x08programs\x18\x01 \x03(\t\x12\x14\n\x0cmemory_files\x18\x02 \x03(\t\x12\x0f\n\x07has_gap\x18\x03 \x01(\x08\x12\'\n\x05\x63\x61lls\x18\x04 \x03(\x0b\x32\x18.prism.agent.v1.OpenCall\x12\x17\n\x0fhas_connections\x18\x05 \x01(\x08\":\n\x0c\x46inishedCall\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\x0c\n\x04step\x18\x02 \x01(\x03\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\"c\n\x06Report\x12&\n\x06losses\x18\x01 \x01(\x0b\x32\x16.prism.agent.v1.Losses\x12\x12\n\nrecoveries\x18\x02 \x01(\x05\x12\x0c\n\x04keys\x18\x03 \x03(\x06\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\"\xae\x02\n\x05\x43\x61lls\x12&\n\x04open\x18\x01 \x03(\x0b\x32\x18.prism.agent.v1.OpenCall\x12.\n\x08\x66inished\x18\x02 \x03(\x0b\x32\x1c.prism.agent.v1.FinishedCall\x12\x12\n\nevicted_ms\x18\x03 \x01(\x03\x12*\n\nunreported\x18\x04 \x01(\x0b\x32\x16.prism.agent.v1.Losses\x12+\n\x0blast_report\x18\x05 \x01(\x0b\x32\x16.prism.agent.v1.Report\x12/\n\x0f\x65\x61rlier_reports\x18\x06 \x01(\x0b\x32\x16.prism.agent.v1.Report\x12\x16\n\x0erestored_epoch\x18\x07 \x01(\x03\x12\x17\n\x0fhas_connections\x18\x08 \x01(\x08\"m\n\x0cStoredResult\x12\x0b\n\x03run\x18\x01 \x01(\x05\x12\x0b\n\x03pid\x18\x02 \x01(\x05\x12\x10\n\x08sequence\x18\x03 \x01(\x03\x12\r\n\x05parts\x18\x04 \x03(\x11\x12\x15\n\x08response\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_response*\xce\x01\n\x08Obstacle\x12\x18\n\x14OBSTACLE_UNSPECIFIED\x10\x00\x12\x17\n\x13OBSTACLE_BACKGROUND\x10\x01\x12\x15\n\x11OBSTACLE_TERMINAL\x10\x02\x12\x14\n\x10OBSTACLE_NETWORK\x10\x03\x12\x14\n\x10OBSTACLE_OVERLAP\x10\x04\x12\x10\n\x0cOBSTACLE_GAP\x10\x05\x12\x11\n\rOBSTACLE_RUNS\x10\x06\x12\x12\n\x0eOBSTACLE_INPUT\x10\x07\x12\x13\n\x0fOBSTACLE_BEHIND\x10\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aprism/agent/v1/calls.proto\x12\x0eprism.agent.v1\"?\n\x05\x43\x61lls\x12\x16\n\x0erestored_epoch\x18\x07 \x01(\x03\x12\x12\n\ncheckpoint\x18\t \x01(\x0cJ\x04\x08\x01\x10\x07J\x04\x08\x08\x10\t\"m\n\x0cStoredResult\x12\x0b\n\x03run\x18\x01 \x01(\x05\x12\x0b\n\x03pid\x18\x02 \x01(\x05\x12\x10\n\x08sequence\x18\x03 \x01(\x03\x12\r\n\x05parts\x18\x04 \x03(\x11\x12\x15\n\x08response\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_responseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.agent.v1.calls_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_OBSTACLE']._serialized_start=932
-  _globals['_OBSTACLE']._serialized_end=1138
-  _globals['_OPENCALL']._serialized_start=47
-  _globals['_OPENCALL']._serialized_end=218
-  _globals['_LOSSES']._serialized_start=221
-  _globals['_LOSSES']._serialized_end=352
-  _globals['_FINISHEDCALL']._serialized_start=354
-  _globals['_FINISHEDCALL']._serialized_end=412
-  _globals['_REPORT']._serialized_start=414
-  _globals['_REPORT']._serialized_end=513
-  _globals['_CALLS']._serialized_start=516
-  _globals['_CALLS']._serialized_end=818
-  _globals['_STOREDRESULT']._serialized_start=820
-  _globals['_STOREDRESULT']._serialized_end=929
+  _globals['_CALLS']._serialized_start=46
+  _globals['_CALLS']._serialized_end=109
+  _globals['_STOREDRESULT']._serialized_start=111
+  _globals['_STOREDRESULT']._serialized_end=220
 # @@protoc_insertion_point(module_scope)

@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -19,269 +18,27 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class _Obstacle:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _ObstacleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Obstacle.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    OBSTACLE_UNSPECIFIED: _Obstacle.ValueType  # 0
-    """There is no obstacle."""
-    OBSTACLE_BACKGROUND: _Obstacle.ValueType  # 1
-    """It ran in the background, so no client repeats it, or other calls may depend on it."""
-    OBSTACLE_TERMINAL: _Obstacle.ValueType  # 2
-    """It had a terminal."""
-    OBSTACLE_NETWORK: _Obstacle.ValueType  # 3
-    """It could reach other machines."""
-    OBSTACLE_OVERLAP: _Obstacle.ValueType  # 4
-    """A step may have a part of its changes, or another call may have seen it run."""
-    OBSTACLE_GAP: _Obstacle.ValueType  # 5
-    """It has ended, but its step has no files."""
-    OBSTACLE_RUNS: _Obstacle.ValueType  # 6
-    """It was interrupted too often."""
-    OBSTACLE_INPUT: _Obstacle.ValueType  # 7
-    """It has got a signal or input that its client cannot send again."""
-    OBSTACLE_BEHIND: _Obstacle.ValueType  # 8
-    """Only in `Losses`: another call has come while its repeat was behind."""
-
-class Obstacle(_Obstacle, metaclass=_ObstacleEnumTypeWrapper):
-    """Why an interrupted call must not run again."""
-
-OBSTACLE_UNSPECIFIED: Obstacle.ValueType  # 0
-"""There is no obstacle."""
-OBSTACLE_BACKGROUND: Obstacle.ValueType  # 1
-"""It ran in the background, so no client repeats it, or other calls may depend on it."""
-OBSTACLE_TERMINAL: Obstacle.ValueType  # 2
-"""It had a terminal."""
-OBSTACLE_NETWORK: Obstacle.ValueType  # 3
-"""It could reach other machines."""
-OBSTACLE_OVERLAP: Obstacle.ValueType  # 4
-"""A step may have a part of its changes, or another call may have seen it run."""
-OBSTACLE_GAP: Obstacle.ValueType  # 5
-"""It has ended, but its step has no files."""
-OBSTACLE_RUNS: Obstacle.ValueType  # 6
-"""It was interrupted too often."""
-OBSTACLE_INPUT: Obstacle.ValueType  # 7
-"""It has got a signal or input that its client cannot send again."""
-OBSTACLE_BEHIND: Obstacle.ValueType  # 8
-"""Only in `Losses`: another call has come while its repeat was behind."""
-Global___Obstacle: _TypeAlias = Obstacle  # noqa: Y015
-
-@_typing.final
-class OpenCall(_message.Message):
-    """A command or a file call whose step may have no second copy."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    TEXT_FIELD_NUMBER: _builtins.int
-    RUNS_FIELD_NUMBER: _builtins.int
-    IS_SEEN_FIELD_NUMBER: _builtins.int
-    OBSTACLE_FIELD_NUMBER: _builtins.int
-    FIRST_STEP_FIELD_NUMBER: _builtins.int
-    IS_BEHIND_FIELD_NUMBER: _builtins.int
-    key: _builtins.int
-    """A hash of its request, with the request id."""
-    text: _builtins.str
-    """The beginning of the command, without secrets."""
-    runs: _builtins.int
-    """How often it may have been started."""
-    is_seen: _builtins.bool
-    """Whether a caller knows that it has started."""
-    obstacle: Global___Obstacle.ValueType
-    """Why it must not run again."""
-    first_step: _builtins.int
-    """The first step that can have its changes. Not set if it ran on an earlier node."""
-    is_behind: _builtins.bool
-    """Whether it is a repeat that has not yet shown all that its caller has seen of an earlier run."""
-    def __init__(
-        self,
-        *,
-        key: _builtins.int = ...,
-        text: _builtins.str = ...,
-        runs: _builtins.int = ...,
-        is_seen: _builtins.bool = ...,
-        obstacle: Global___Obstacle.ValueType = ...,
-        first_step: _builtins.int | None = ...,
-        is_behind: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_step", b"_first_step", "first_step", b"first_step"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_step", b"_first_step", "first_step", b"first_step", "is_behind", b"is_behind", "is_seen", b"is_seen", "key", b"key", "obstacle", b"obstacle", "runs", b"runs", "text", b"text"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__first_step: _TypeAlias = _typing.Literal["first_step"]  # noqa: Y015
-    _WhichOneofArgType__first_step: _TypeAlias = _typing.Literal["_first_step", b"_first_step"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__first_step) -> _WhichOneofReturnType__first_step | None: ...
-
-Global___OpenCall: _TypeAlias = OpenCall  # noqa: Y015
-
-@_typing.final
-class Losses(_message.Message):
-    """What a recovery cannot bring back."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PROGRAMS_FIELD_NUMBER: _builtins.int
-    MEMORY_FILES_FIELD_NUMBER: _builtins.int
-    HAS_GAP_FIELD_NUMBER: _builtins.int
-    CALLS_FIELD_NUMBER: _builtins.int
-    HAS_CONNECTIONS_FIELD_NUMBER: _builtins.int
-    has_gap: _builtins.bool
-    """Whether there are steps after the last one that has files."""
-    has_connections: _builtins.bool
-    """Whether programs have served connections, whose effects may be in no step."""
-    @_builtins.property
-    def programs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The programs that ended commands have left running."""
-
-    @_builtins.property
-    def memory_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Some names in /dev/shm."""
-
-    @_builtins.property
-    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenCall]:
-        """In a `Report`: some of the calls that have failed."""
-
-    def __init__(
-        self,
-        *,
-        programs: _abc.Iterable[_builtins.str] | None = ...,
-        memory_files: _abc.Iterable[_builtins.str] | None = ...,
-        has_gap: _builtins.bool = ...,
-        calls: _abc.Iterable[Global___OpenCall] | None = ...,
-        has_connections: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "has_connections", b"has_connections", "has_gap", b"has_gap", "memory_files", b"memory_files", "programs", b"programs"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Losses: _TypeAlias = Losses  # noqa: Y015
-
-@_typing.final
-class FinishedCall(_message.Message):
-    """A call that has become a step."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    TIME_MS_FIELD_NUMBER: _builtins.int
-    key: _builtins.int
-    """As in OpenCall."""
-    step: _builtins.int
-    """The number of the step."""
-    time_ms: _builtins.int
-    """When it has ended, in Unix milliseconds."""
-    def __init__(
-        self,
-        *,
-        key: _builtins.int = ...,
-        step: _builtins.int = ...,
-        time_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "step", b"step", "time_ms", b"time_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FinishedCall: _TypeAlias = FinishedCall  # noqa: Y015
-
-@_typing.final
-class Report(_message.Message):
-    """An error about a recovery. It is kept because it may not have reached its caller."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LOSSES_FIELD_NUMBER: _builtins.int
-    RECOVERIES_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    TIME_MS_FIELD_NUMBER: _builtins.int
-    recoveries: _builtins.int
-    """`Recovery.count` at that time."""
-    time_ms: _builtins.int
-    """When it was made, in Unix milliseconds."""
-    @_builtins.property
-    def losses(self) -> Global___Losses:
-        """What the error names."""
-
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The calls that get this error. 0 stands for a call without a key."""
-
-    def __init__(
-        self,
-        *,
-        losses: Global___Losses | None = ...,
-        recoveries: _builtins.int = ...,
-        keys: _abc.Iterable[_builtins.int] | None = ...,
-        time_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["losses", b"losses"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "losses", b"losses", "recoveries", b"recoveries", "time_ms", b"time_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Report: _TypeAlias = Report  # noqa: Y015
-
 @_typing.final
 class Calls(_message.Message):
-    """The calls of one sandbox."""
+    """What a recovery passes on from the log of a sandbox."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    OPEN_FIELD_NUMBER: _builtins.int
-    FINISHED_FIELD_NUMBER: _builtins.int
-    EVICTED_MS_FIELD_NUMBER: _builtins.int
-    UNREPORTED_FIELD_NUMBER: _builtins.int
-    LAST_REPORT_FIELD_NUMBER: _builtins.int
-    EARLIER_REPORTS_FIELD_NUMBER: _builtins.int
     RESTORED_EPOCH_FIELD_NUMBER: _builtins.int
-    HAS_CONNECTIONS_FIELD_NUMBER: _builtins.int
-    evicted_ms: _builtins.int
-    """The latest `time_ms` of a key that was evicted from `finished` or from a report."""
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
     restored_epoch: _builtins.int
     """The epoch of the last restore that the recovered files have. A log has it in its steps instead."""
-    has_connections: _builtins.bool
-    """Whether a client has connected to a port since the last start of the sandbox."""
-    @_builtins.property
-    def open(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenCall]:
-        """The calls that run, or that a recovery has interrupted."""
-
-    @_builtins.property
-    def finished(self) -> _containers.RepeatedCompositeFieldContainer[Global___FinishedCall]:
-        """The latest calls, the oldest first. A log has them in its index instead."""
-
-    @_builtins.property
-    def unreported(self) -> Global___Losses:
-        """What no caller has been told yet."""
-
-    @_builtins.property
-    def last_report(self) -> Global___Report:
-        """The last report."""
-
-    @_builtins.property
-    def earlier_reports(self) -> Global___Report:
-        """All reports before it, merged. Their losses have no names."""
-
+    checkpoint: _builtins.bytes
+    """A `Checkpoint` of prism_agent/gate/model.py, in MessagePack. Only nodes read it."""
     def __init__(
         self,
         *,
-        open: _abc.Iterable[Global___OpenCall] | None = ...,
-        finished: _abc.Iterable[Global___FinishedCall] | None = ...,
-        evicted_ms: _builtins.int = ...,
-        unreported: Global___Losses | None = ...,
-        last_report: Global___Report | None = ...,
-        earlier_reports: Global___Report | None = ...,
         restored_epoch: _builtins.int = ...,
-        has_connections: _builtins.bool = ...,
+        checkpoint: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["earlier_reports", b"earlier_reports", "last_report", b"last_report", "unreported", b"unreported"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_reports", b"earlier_reports", "evicted_ms", b"evicted_ms", "finished", b"finished", "has_connections", b"has_connections", "last_report", b"last_report", "open", b"open", "restored_epoch", b"restored_epoch", "unreported", b"unreported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "restored_epoch", b"restored_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2863,7 +2863,6 @@ class ReceivedOutput(_message.Message):
     STDERR_CRC32_FIELD_NUMBER: _builtins.int
     CAN_DISCARD_FIELD_NUMBER: _builtins.int
     CAN_REPEAT_FIELD_NUMBER: _builtins.int
-    IS_LISTED_FIELD_NUMBER: _builtins.int
     run: _builtins.int
     """The `run` in ExecStarted of the call that has brought the latest output."""
     sequence: _builtins.int
@@ -2878,8 +2877,6 @@ class ReceivedOutput(_message.Message):
     """Whether the client can send the command and all its input again. AttachExec asks for that with
     the reason COMMAND_INTERRUPTED.
     """
-    is_listed: _builtins.bool
-    """As in ExecStarted."""
     def __init__(
         self,
         *,
@@ -2889,11 +2886,10 @@ class ReceivedOutput(_message.Message):
         stderr_crc32: _builtins.int = ...,
         can_discard: _builtins.bool = ...,
         can_repeat: _builtins.bool = ...,
-        is_listed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_discard", b"can_discard", "can_repeat", b"can_repeat", "is_listed", b"is_listed", "run", b"run", "sequence", b"sequence", "stderr_crc32", b"stderr_crc32", "stdout_crc32", b"stdout_crc32"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_discard", b"can_discard", "can_repeat", b"can_repeat", "run", b"run", "sequence", b"sequence", "stderr_crc32", b"stderr_crc32", "stdout_crc32", b"stdout_crc32"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3081,7 +3077,6 @@ class ExecStarted(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     EXIT_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
-    IS_LISTED_FIELD_NUMBER: _builtins.int
     exec_id: _builtins.str
     """Id of the command. It stays valid after the connection ends."""
     stdin_sequence: _builtins.int
@@ -3092,8 +3087,6 @@ class ExecStarted(_message.Message):
     """Id of its first process, as programs in the sandbox see it."""
     run: _builtins.int
     """With ON_NODE_LOSS_RESTORE: a number above 0 that differs for each run of the command."""
-    is_listed: _builtins.bool
-    """Whether the next node of the sandbox would know of the command."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecOutput]:
         """With `exit`: the output of the command."""
@@ -3111,11 +3104,10 @@ class ExecStarted(_message.Message):
         output: _abc.Iterable[Global___ExecOutput] | None = ...,
         exit: Global___ExecExit | None = ...,
         run: _builtins.int = ...,
-        is_listed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exit", b"exit", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exec_id", b"exec_id", "exit", b"exit", "is_listed", b"is_listed", "output", b"output", "pid", b"pid", "run", b"run", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exec_id", b"exec_id", "exit", b"exit", "output", b"output", "pid", b"pid", "run", b"run", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stdin_sequence: _TypeAlias = _typing.Literal["stdin_sequence"]  # noqa: Y015
     _WhichOneofArgType__stdin_sequence: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence"]  # noqa: Y015
@@ -3166,6 +3158,7 @@ class ExecExit(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    DURABLE_STEP_FIELD_NUMBER: _builtins.int
     exit_code: _builtins.int
     """Exit status, 0 to 255. If a signal ended the command, 128 plus the number of the signal."""
     signal: _builtins.int
@@ -3183,6 +3176,10 @@ class ExecExit(_message.Message):
     """Number of the command's step in the history of the sandbox. 0 if the command is not recorded in
     a history.
     """
+    durable_step: _builtins.int
+    """Internal. With ON_NODE_LOSS_RESTORE: the last step with changes that has its second copy. A
+    client sends it with later calls, so that a node notices if that copy was lost too.
+    """
     @_builtins.property
     def usage(self) -> Global___ExecUsage:
         """The resource usage of the sandbox while the command ran. Not set if the node has no cgroups, or
@@ -3198,10 +3195,11 @@ class ExecExit(_message.Message):
         reason: _builtins.str = ...,
         step: _builtins.int = ...,
         usage: Global___ExecUsage | None = ...,
+        durable_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exit_code", b"exit_code", "reason", b"reason", "signal", b"signal", "step", b"step", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step", "exit_code", b"exit_code", "reason", b"reason", "signal", b"signal", "step", b"step", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3999,6 +3997,7 @@ class FileInfo(_message.Message):
     GROUP_ID_FIELD_NUMBER: _builtins.int
     ACCESS_TIME_FIELD_NUMBER: _builtins.int
     CHANGE_TIME_FIELD_NUMBER: _builtins.int
+    DURABLE_STEP_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Absolute path inside the sandbox."""
     type: Global___FileType.ValueType
@@ -4017,6 +4016,8 @@ class FileInfo(_message.Message):
     """Number of the owner, as programs in the sandbox see it."""
     group_id: _builtins.int
     """Number of the group, as programs in the sandbox see it."""
+    durable_step: _builtins.int
+    """Internal. In the response to a change: as in ExecExit."""
     @_builtins.property
     def modify_time(self) -> _timestamp_pb2.Timestamp:
         """When the contents last changed."""
@@ -4052,10 +4053,11 @@ class FileInfo(_message.Message):
         group_id: _builtins.int = ...,
         access_time: _timestamp_pb2.Timestamp | None = ...,
         change_time: _timestamp_pb2.Timestamp | None = ...,
+        durable_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access_time", b"access_time", "change_time", b"change_time", "modify_time", b"modify_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_time", b"access_time", "attributes", b"attributes", "change_time", b"change_time", "group", b"group", "group_id", b"group_id", "link_target", b"link_target", "mode", b"mode", "modify_time", b"modify_time", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "type", b"type", "user_id", b"user_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_time", b"access_time", "attributes", b"attributes", "change_time", b"change_time", "durable_step", b"durable_step", "group", b"group", "group_id", b"group_id", "link_target", b"link_target", "mode", b"mode", "modify_time", b"modify_time", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "type", b"type", "user_id", b"user_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4504,6 +4506,28 @@ class RemoveFileRequest(_message.Message):
 Global___RemoveFileRequest: _TypeAlias = RemoveFileRequest  # noqa: Y015
 
 @_typing.final
+class RemoveFileResponse(_message.Message):
+    """Response of RemoveFile."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURABLE_STEP_FIELD_NUMBER: _builtins.int
+    durable_step: _builtins.int
+    """Internal. As in ExecExit."""
+    def __init__(
+        self,
+        *,
+        durable_step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveFileResponse: _TypeAlias = RemoveFileResponse  # noqa: Y015
+
+@_typing.final
 class MakeLinkRequest(_message.Message):
     """Request for MakeLink."""
 
@@ -4715,12 +4739,15 @@ class WriteArchiveResponse(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    DURABLE_STEP_FIELD_NUMBER: _builtins.int
     files: _builtins.int
     """Number of files and links that were written."""
     size_bytes: _builtins.int
     """Bytes of these files."""
     failures: _builtins.int
     """Number of all files that could not be written."""
+    durable_step: _builtins.int
+    """Internal. As in ExecExit."""
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyProblem]:
         """The files that could not be written: the first 1,000 problems, or fewer if their paths are
@@ -4734,10 +4761,11 @@ class WriteArchiveResponse(_message.Message):
         size_bytes: _builtins.int = ...,
         problems: _abc.Iterable[Global___CopyProblem] | None = ...,
         failures: _builtins.int = ...,
+        durable_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "files", b"files", "problems", b"problems", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step", "failures", b"failures", "files", b"files", "problems", b"problems", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

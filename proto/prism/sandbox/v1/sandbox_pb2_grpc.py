@@ -180,7 +180,7 @@ class SandboxServiceStub(object):
         self.RemoveFile = channel.unary_unary(
                 '/prism.sandbox.v1.SandboxService/RemoveFile',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.SerializeToString,
-                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.FromString,
                 _registered_method=True)
         self.MakeLink = channel.unary_unary(
                 '/prism.sandbox.v1.SandboxService/MakeLink',
@@ -666,7 +666,7 @@ def add_SandboxServiceServicer_to_server(servicer, server):
             'RemoveFile': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveFile,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.FromString,
-                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.SerializeToString,
             ),
             'MakeLink': grpc.unary_unary_rpc_method_handler(
                     servicer.MakeLink,
@@ -1575,7 +1575,7 @@ class SandboxService(object):
             target,
             '/prism.sandbox.v1.SandboxService/RemoveFile',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileRequest.SerializeToString,
-            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RemoveFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

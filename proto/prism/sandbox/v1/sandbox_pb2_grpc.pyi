@@ -161,7 +161,7 @@ class SandboxServiceStub:
     """Creates a directory."""
     MoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.MoveFileRequest, _sandbox_pb2.FileInfo]
     """Renames a file or directory. An existing file at the target is replaced."""
-    RemoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _empty_pb2.Empty]
+    RemoveFile: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _sandbox_pb2.RemoveFileResponse]
     """Deletes a file or directory. A directory must be empty unless `recursive` is set."""
     MakeLink: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.MakeLinkRequest, _sandbox_pb2.FileInfo]
     """Creates a symbolic link, and replaces an existing file or symbolic link at the path."""
@@ -303,7 +303,7 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     """Creates a directory."""
     MoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.MoveFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Renames a file or directory. An existing file at the target is replaced."""
-    RemoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    RemoveFile: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RemoveFileRequest, _sandbox_pb2.RemoveFileResponse]  # type: ignore[assignment]
     """Deletes a file or directory. A directory must be empty unless `recursive` is set."""
     MakeLink: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.MakeLinkRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Creates a symbolic link, and replaces an existing file or symbolic link at the path."""
@@ -640,7 +640,7 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _sandbox_pb2.RemoveFileRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+    ) -> _typing.Union[_sandbox_pb2.RemoveFileResponse, _abc.Awaitable[_sandbox_pb2.RemoveFileResponse]]:
         """Deletes a file or directory. A directory must be empty unless `recursive` is set."""
 
     @_abc_1.abstractmethod

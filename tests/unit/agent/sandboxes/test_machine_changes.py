@@ -65,10 +65,12 @@ async def test_a_read_of_an_ended_machine_is_repeated_after_a_delete_but_not_aft
 
 async def test_a_machine_that_does_not_boot_is_tried_once_for_all_its_steps() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk", None, None) for _ in range(3)]
-    recorder = Mock(_unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock())
+    recorder = Mock(
+        _unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock(), listener=None
+    )
     recorder.is_restorable = False
     recorder.is_abandoned = False
-    recorder._open_log().last_entry.return_value = None
+    recorder.open_log().last_entry.return_value = None
     recorder._run_to_end = AsyncMock()
     recorder._disk.hold.side_effect = WrongStateError("it does not boot")
     recorder._disk.load_after = AsyncMock(return_value=False)
@@ -125,9 +127,11 @@ async def test_a_recovery_is_not_repeated_if_its_files_exceed_the_disk() -> None
 
 async def test_an_unread_step_of_a_sandbox_that_was_cut_off_leaves_no_gap() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk") for _ in range(2)]
-    recorder = Mock(_unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock())
+    recorder = Mock(
+        _unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock(), listener=None
+    )
     recorder.is_abandoned = True
-    recorder._open_log().last_entry.return_value = None
+    recorder.open_log().last_entry.return_value = None
     recorder._disk.hold.side_effect = WrongStateError("the sandbox was stopped")
     assert await Recorder._store(recorder) == steps
     assert not recorder._appender.mock_calls
@@ -135,10 +139,10 @@ async def test_an_unread_step_of_a_sandbox_that_was_cut_off_leaves_no_gap() -> N
 
 async def test_a_step_does_not_get_lists_of_losses_from_before_its_end() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk")]
-    recorder = Mock(_unread=steps[:], _learn_secrets=AsyncMock(), _required_number=0)
+    recorder = Mock(_unread=steps[:], _learn_secrets=AsyncMock(), listener=None, _required_number=0)
     late = PendingStep(history_pb2.Step(number=1), "disk")
     recorder._find_programs = AsyncMock(side_effect=lambda: recorder._unread.append(late))
     recorder._disk = MagicMock()
     recorder._store_with_files = AsyncMock()
-    recorder._open_log().last_entry.return_value = None
+    recorder.open_log().last_entry.return_value = None
     assert await Recorder._store(recorder) == steps

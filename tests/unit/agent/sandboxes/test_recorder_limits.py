@@ -9,18 +9,17 @@ from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from prism.agent.v1 import calls_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.data.logs import drafts
-from prism_agent.data.logs.calls import CALLS_KEPT_MAX, finished_call
+from prism_agent.data.logs.calls import latest_calls
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.replica import LocalReplica
 from prism_agent.data.logs.segment import HAS_FILES, Entry, Place
 from prism_agent.data.workers import allowance
 from prism_agent.data.workers.runner import JobRunner, WorkerLostError
+from prism_agent.gate.model import CALLS_KEPT_MAX
 from prism_agent.sandboxes.history import texts
-from prism_agent.sandboxes.history.calls import CallTable
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.secret_store import SecretStore
 
@@ -31,20 +30,15 @@ def test_only_a_few_steps_of_a_long_stream_are_decoded(
     log = LogWriter("log", Ed25519PrivateKey.generate(), LocalReplica(tmp_path / "log"))
     for it in range(1000):
         log.append_step("s", Entry(2 * it, HAS_FILES * (it < 9), 0, it, 0, call=it % 2 * it), b"")
-    recovered = calls_pb2.Calls(open=[calls_pb2.OpenCall(key=it) for it in (3, 4)])
-    expected, calls = (CallTable(tmp_path, recovered.SerializeToString()) for _ in range(2))
-    for entry in log.entries("s")[1::2]:
-        expected.finish(finished_call(entry))
-    recorder = Mock(calls=calls, stream=Mock(id="s"), _open_log=lambda: log)
+    recorder = Mock(stream=Mock(id="s"), open_log=lambda: log)
     monkeypatch.setattr(Entry, "_make", decode := Mock(wraps=Entry._make))
     Recorder._continue_stream(recorder)
+    calls = latest_calls(log, "s", {3, 4})
     assert log.segments_for("s", 0) == 1
     assert decode.call_count < CALLS_KEPT_MAX + 50
     assert recorder.next_number == 1999
     assert recorder._appender.files_number == 16
-    assert [*calls.finished.values()] == [*expected.finished.values()]
-    assert [*calls.interrupted] == [4]
-    assert calls._evicted_ms == expected._evicted_ms
+    assert [it.key for it in calls] == [3, *range(999 - 2 * CALLS_KEPT_MAX, 1000, 2)]
 
 
 async def test_a_step_confirms_no_guess_at_a_secret_for_hosts() -> None:

@@ -9,14 +9,16 @@ from prism.agent.v1 import calls_pb2 as pb
 from prism.history.v1 import history_pb2
 
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.calls import CALLS_KEPT_MAX, find_calls
+from prism_agent.data.logs.calls import append_checkpoint, find_calls, parse_checkpoint
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.replica import LocalReplica
 from prism_agent.data.logs.steps import StepRecord
-from prism_agent.sandboxes.history.calls import CallTable, may_have_missed, now_ms
-from prism_agent.sandboxes.history.losses import describe
+from prism_agent.gate.ledger import Ledger
+from prism_agent.gate.messages import describe
+from prism_agent.gate.model import CALLS_KEPT_MAX, Attempt, Call, Checkpoint, Exposure, Finished
 
 _STREAM = "sb.0"
+_NOW_MS = 1_000_000
 
 
 @pytest.fixture
@@ -28,68 +30,44 @@ def log(tmp_path: Path) -> LogWriter:
 
 def _append(log: LogWriter, flags: int, call: int = 0) -> None:
     record = StepRecord(history_pb2.Step(argv=["sh", "-c", "make all"]).SerializeToString())
-    entry = segment.Entry(len(log.entries(_STREAM)), flags, 0, now_ms(), 0, call=call)
+    entry = segment.Entry(len(log.entries(_STREAM)), flags, 0, _NOW_MS, 0, call=call)
     log.append_step(_STREAM, entry, msgspec.msgpack.encode(record))
 
 
-def _recover(log: LogWriter, files_step: int) -> CallTable:
-    earlier = pb.Calls(finished=[pb.FinishedCall(key=9)])
+def _recover(log: LogWriter, files_step: int) -> Ledger:
+    earlier = pb.Calls(checkpoint=msgspec.msgpack.encode(Checkpoint(finished=(Finished(9, 0, 0),))))
     calls = find_calls(log, _STREAM, log.entries(_STREAM), files_step, earlier)
-    return CallTable(log.replica.directory, calls.SerializeToString())
+    return Ledger(parse_checkpoint(calls.SerializeToString()), 1, 2000)
 
 
 def test_a_gap_is_a_loss_that_names_its_command(log: LogWriter) -> None:
     _append(log, segment.HAS_FILES, call=1)
     _append(log, 0, call=2)
-    calls = _recover(log, files_step=1)
-    assert {it.key: it.step for it in calls.finished.values()} == {9: 0, 1: 1}
-    assert calls.must_report(0)
-    calls.report(0, 1)
-    assert "`make all` has run, but its changes are lost" in describe(calls.last_report.losses)
-    assert "are there" not in describe(calls.last_report.losses)
-    assert calls.failed == {2}
-    assert not calls.must_report(0)
-
-
-@pytest.mark.parametrize("changes", [0, segment.HAS_CHANGES])
-def test_a_call_runs_again_unless_a_step_may_have_its_changes(
-    log: LogWriter, tmp_path: Path, changes: int
-) -> None:
-    calls = CallTable(tmp_path, b"")
-    calls.list(calls.begin(pb.OpenCall(key=1, first_step=1)))
-    calls.write(log, _STREAM)
-    _append(log, segment.HAS_FILES | changes, call=2)
-    assert _recover(log, files_step=1).must_report(1) == bool(changes)
-    _append(log, segment.HAS_FILES, call=1)
-    assert not _recover(log, files_step=2).interrupted
-
-
-def test_a_second_report_does_not_hide_the_gap_of_the_first(log: LogWriter) -> None:
-    _append(log, 0, call=2)
-    calls = _recover(log, files_step=0)
-    for count in (1, 2, 3):
-        calls.report(0, count)
-    assert may_have_missed(calls.earlier_reports, 0, known=0, age_ms=None)
-    assert not may_have_missed(calls.earlier_reports, 0, known=2, age_ms=None)
-    text = describe(calls.last_report.losses, calls.earlier_reports.losses)
-    assert "has lost changes" in text
+    ledger = _recover(log, files_step=1)
+    assert {it.key: it.step for it in ledger.finished.values()} == {9: 0, 1: 1}
+    text = describe(ledger.admit(Attempt(), 0).loss)
+    assert "`make all` has run, but its changes are lost" in text
     assert "are there" not in text
+    assert ledger.admit(Attempt(), 0) is None
+    assert ledger.admit(Attempt(2), 0)
 
 
-def test_only_a_retry_that_is_older_than_an_evicted_key_is_in_doubt(tmp_path: Path) -> None:
-    calls = CallTable(tmp_path, b"")
-    for key in range(1, CALLS_KEPT_MAX + 2):
-        assert not calls.may_be_evicted(1, 900_000)
-        calls.finish(pb.FinishedCall(key=key, step=key, time_ms=now_ms() - 600_000))
-    assert [calls.may_be_evicted(1, it) for it in (None, 0, 900_000)] == [False, False, True]
-    for key in range(1, CALLS_KEPT_MAX + 3):
-        calls.report(key, 1)
-    assert 1 not in calls.failed
-    assert calls.may_be_evicted(1, 300_000)
+def test_an_exposed_call_is_lost_unless_the_log_has_its_step(log: LogWriter) -> None:
+    running = Checkpoint(running=(Call(1, "", Exposure.OVERLAP),))
+    append_checkpoint(log, _STREAM, msgspec.msgpack.encode(running), 0)
+    assert _recover(log, files_step=0).admit(Attempt(), 0)
+    _append(log, segment.HAS_FILES, call=1)
+    assert _recover(log, files_step=1).admit(Attempt(), 0) is None
+
+
+def test_a_checkpoint_that_cannot_be_read_is_a_loss(log: LogWriter) -> None:
+    append_checkpoint(log, _STREAM, b"garbage", 0)
+    assert _recover(log, files_step=0).admit(Attempt(), 0).loss.has_gap
 
 
 def test_the_next_node_knows_that_keys_were_evicted(log: LogWriter) -> None:
     for key in range(10, CALLS_KEPT_MAX + 11):
         _append(log, segment.HAS_FILES, call=key)
-    assert not _recover(log, CALLS_KEPT_MAX).may_be_evicted(1, 900_000)
-    assert _recover(log, CALLS_KEPT_MAX + 1).may_be_evicted(10, 900_000)
+    retry = Attempt(1, began_ms=_NOW_MS)
+    assert _recover(log, CALLS_KEPT_MAX).admit(retry, 0).may_have_run is False
+    assert _recover(log, CALLS_KEPT_MAX + 1).admit(retry, 0).may_have_run

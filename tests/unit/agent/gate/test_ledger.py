@@ -1,0 +1,99 @@
+"""The rules of the gate that its exploration does not reach (tests/sim/gate)."""
+
+import pytest
+
+from prism_agent.gate.ledger import AGE_MARGIN_MS, Ledger, recover
+from prism_agent.gate.messages import describe, explain
+from prism_agent.gate.model import (
+    CALLS_KEPT_MAX,
+    Attempt,
+    Checkpoint,
+    Exposure,
+    Finished,
+    Loss,
+    Refusal,
+    Role,
+)
+
+_SERVER = Loss(programs=("server",))
+_LATER_MS = 10 * AGE_MARGIN_MS
+
+
+def _after(loss: Loss, earlier: Ledger | None = None) -> Ledger:
+    """Return the ledger of the next node. Its replica has the steps up to 9."""
+    earlier = earlier or Ledger(Checkpoint(), 0, 0)
+    return Ledger(recover(earlier.checkpoint(), [], loss, (10, 1010)), earlier.epoch + 1, 1010)
+
+
+def test_each_client_with_an_epoch_is_told_once() -> None:
+    ledger = _after(_SERVER)
+    assert ledger.admit(Attempt(epoch=0), 0) == Refusal(_SERVER, is_new=True)
+    assert ledger.admit(Attempt(epoch=0), _LATER_MS) == Refusal(_SERVER)
+    assert ledger.admit(Attempt(epoch=1, began_ms=0), 0) is None
+
+
+@pytest.mark.parametrize("epoch", [None, 1])
+def test_other_clients_are_told_if_their_call_began_before_the_report(epoch: int | None) -> None:
+    ledger = _after(_SERVER)
+    assert ledger.admit(Attempt(epoch=epoch), 0)
+    assert ledger.admit(Attempt(epoch=epoch, began_ms=AGE_MARGIN_MS), _LATER_MS)
+    assert ledger.admit(Attempt(epoch=epoch, began_ms=AGE_MARGIN_MS + 1), _LATER_MS) is None
+    assert ledger.admit(Attempt(epoch=epoch), 0) is None
+
+
+def test_a_probe_and_a_download_leave_the_report_to_another_call() -> None:
+    ledger = _after(_SERVER)
+    assert ledger.admit(Attempt(role=Role.PROBE), 0) is None
+    assert ledger.admit(Attempt(role=Role.SILENT), 0) == Refusal(_SERVER)
+    assert ledger.admit(Attempt(), 0) == Refusal(_SERVER, is_new=True)
+
+
+def test_later_reports_do_not_hide_the_gap_of_the_first() -> None:
+    ledger = None
+    for loss in (Loss(has_gap=True), _SERVER, _SERVER, _SERVER):
+        ledger = _after(loss, ledger)
+        ledger.admit(Attempt(epoch=0), 0)
+    assert "are there" not in describe(ledger.admit(Attempt(epoch=0), 0).loss)
+    assert "are there" in describe(ledger.admit(Attempt(epoch=3), 0).loss)
+
+
+def test_a_lost_call_never_runs_again_whatever_its_client_sends() -> None:
+    first = Ledger(Checkpoint(), 0, 0)
+    assert first.begin(7, "curl", Exposure.NETWORK, is_retry=False)
+    ledger = _after(Loss(), first)
+    assert ledger.admit(Attempt(), 0)
+    assert "over the network" in explain(ledger.admit(Attempt(7, epoch=1), _LATER_MS), 7)
+
+
+@pytest.mark.parametrize(("step", "is_lost"), [(9, False), (10, True), (1010, False), (1011, True)])
+def test_a_durable_step_that_the_recovery_lacks_is_a_gap(step: int, *, is_lost: bool) -> None:
+    ledger = _after(Loss(), _after(Loss()))
+    refusal = Refusal(Loss(has_gap=True), is_new=True) if is_lost else None
+    assert ledger.admit(Attempt(epoch=0, durable_step=step), 0) == refusal
+
+
+def test_numbers_that_the_next_node_uses_are_not_skipped() -> None:
+    ledger = _after(Loss())
+    ledger.step_added(10, 0, 0)
+    assert ledger.admit(Attempt(epoch=0, durable_step=10), 0) is None
+
+
+def test_only_a_retry_that_is_older_than_an_evicted_key_may_have_run() -> None:
+    ledger = Ledger(Checkpoint(), 0, 0)
+    for key in range(1, CALLS_KEPT_MAX + 2):
+        assert ledger.admit(Attempt(key, began_ms=_LATER_MS), 0) is None
+        ledger.finish(Finished(key, key, _LATER_MS))
+    assert ledger.admit(Attempt(1, began_ms=_LATER_MS), 0) == Refusal(Loss(), may_have_run=True)
+    assert ledger.admit(Attempt(1, began_ms=2 * _LATER_MS), 0) is None
+    assert ledger.admit(Attempt(1), 0) is None
+
+
+def test_a_command_that_runs_alone_costs_no_checkpoint() -> None:
+    ledger = Ledger(Checkpoint(), 0, 0)
+    for key in (1, 2):
+        assert not ledger.begin(key, "true", Exposure.NONE, is_retry=False)
+        assert not ledger.step_added(key, key, 0)
+        ledger.steps_stored(key)
+        ledger.output(key)
+    assert ledger.version == 0
+    assert not ledger.calls
