@@ -11,6 +11,7 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.agent.v1.steps_pb2 import StreamSummary
 
 from prism_contract.errors import NotFoundError, PrismError, StepPendingError
+from prism_contract.image_names import without_owner
 from prism_control.archive.parts import digest_of
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.calls.agent_calls import Answer, call_agent, call_options, ready_nodes
@@ -118,6 +119,21 @@ def why_outdated(machine: Machine, log: LogRow, reader: NodeRow) -> str | None:
     return f"node {writer.name} {state}"
 
 
+def is_writer_away(machine: Machine, log: LogRow) -> bool:
+    """Return whether a log may have steps that only its writer has, which is not READY."""
+    writer = machine.node(log.writer)
+    return not log.is_complete and writer is not None and writer.state is not NodeState.READY
+
+
+def step_out_of_reach(name: str, why: str) -> NotFoundError:
+    """Return the temporary error for a step that no reader has, but that may exist.
+
+    A node answers a step without changes before the step has a second copy (docs/adr/0200).
+    """
+    text = f"{without_owner(name)} cannot be read now: {why}"
+    return NotFoundError(text, reason=HISTORY_UNREACHABLE, retry_after_s=1.0)
+
+
 async def summarize_on(
     api: ApiContext,
     node: NodeRow,
@@ -191,9 +207,19 @@ async def summarize(
 
 async def summarize_stored(api: ApiContext, stream: Stream) -> StreamSummary:
     """Return a summary with the steps that have ended. Unlike `summarize`, raise a PrismError."""
+    return (await summarize_latest(api, stream))[0]
+
+
+async def summarize_latest(api: ApiContext, stream: Stream) -> tuple[StreamSummary, str | None]:
+    """Like `summarize_stored`. Also return why the reader may lack the stream's latest steps."""
     log = log_of(api.machine(), stream)
-    ask = partial(summarize_on, api, log=log, streams=[stream], waits=True)
-    return (await ask_readers(api.machine(), log, ask)).streams[0]
+
+    async def ask(node: NodeRow) -> tuple[StreamSummary, str | None]:
+        (summary,) = (await summarize_on(api, node, log, [stream], waits=True)).streams
+        has_end = summary.has_ended or stream.last_step is not None
+        return summary, None if has_end else why_outdated(api.machine(), log, node)
+
+    return await ask_readers(api.machine(), log, ask)
 
 
 async def summarize_copied(

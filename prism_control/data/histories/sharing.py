@@ -17,8 +17,10 @@ from prism_control.data.copies.sources import describe_snapshot
 from prism_control.data.histories.readers import (
     READ_TIMEOUT_S,
     can_read,
+    is_writer_away,
     log_of,
     readers_of,
+    step_out_of_reach,
     steps_of,
     unreachable,
 )
@@ -111,6 +113,9 @@ async def _share(
         async with asyncio.timeout(None) as grace, asyncio.TaskGroup() as group:
             for each in nodes:
                 group.create_task(ask(each))
-    if not found:
-        raise errors.get(log.writer) or next(iter(errors.values()), unreachable(api.machine(), log))
-    return found
+    if found:
+        return found
+    error = errors.get(log.writer) or next(iter(errors.values()), unreachable(api.machine(), log))
+    if error.reason == "SNAPSHOT_NOT_FOUND" and is_writer_away(api.machine(), log):
+        raise step_out_of_reach(files.name, "the node that has written it does not answer")
+    raise error

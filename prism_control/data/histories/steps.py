@@ -37,8 +37,11 @@ from prism_control.data.histories.episodes import find_history, image_name
 from prism_control.data.histories.protection import has_second_copy
 from prism_control.data.histories.readers import (
     ask_readers,
+    is_writer_away,
     log_of,
+    step_out_of_reach,
     steps_of,
+    summarize_latest,
     summarize_stored,
 )
 from prism_control.data.histories.sharing import with_replicas
@@ -48,7 +51,7 @@ from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.history_handlers import HISTORY_LOST
 from prism_control.state.logs import LogRow, PulledImage
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, new_sandbox
+from prism_control.state.model import SandboxRow, is_recovering_from_history, new_sandbox
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import Kind, RemoveNames, SavedRow
 from prism_daemon_base.objects import known_as, no_step, object_reference
@@ -144,13 +147,13 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
         must_exist: Ask a node even if only one stream can have the step.
 
     Raises:
-        PrismError: There is no such step, it is not stored yet, or its log cannot be read.
+        PrismError: There is no such step, it is not stored yet, or its log cannot be read. While a
+            silent writer or a recovery may still provide the step, the error is temporary.
     """
     owner, plain = split_owner(name)
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
     sandbox_id, number = parsed
-    note = ""
     if sandbox_id in api.machine().histories.of_owner(owner):
         await SandboxWaiter(api).wait_if_deleting(sandbox_id)
         # A create returns before the node records step 0. Later starts can need that step.
@@ -160,16 +163,24 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     found = await find_history(api, owner, sandbox_id)
     if found is None or (history := found.row).id != sandbox_id:
         raise no_step(sandbox_id, number, "it has no history, or that was removed or has expired")
+    note = ""
+    doubt = None
+    row = api.machine().sandbox_by_id(sandbox_id)
+    if row is not None and is_recovering_from_history(row):
+        doubt = f"sandbox {row.name} is on its way to another node"
     for stream in (it for it in history.streams if it.may_have(number)):
-        if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
-            summary = await summarize_stored(api, stream)
+        is_away = is_writer_away(api.machine(), log_of(api.machine(), stream))
+        is_unclear = doubt or is_away or stream is not history.streams[-1]
+        if must_exist or (stream.last_step is None and is_unclear):
+            summary, outdated = await summarize_latest(api, stream)
             # The numbers that a recovery has skipped stand for the first step after them.
             first_step = summary.first_step - UNCOPIED_STEPS_MAX
             if not (summary.steps and first_step <= number <= summary.last_step):
                 note = note or summary.problem
+                doubt = doubt or outdated
                 continue
         return Step(history, stream, log_of(api.machine(), stream), number)
-    raise no_step(sandbox_id, number, note)
+    raise step_out_of_reach(name, doubt) if doubt else no_step(sandbox_id, number, note)
 
 
 def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
