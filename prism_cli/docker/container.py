@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import io
+import math
 import socket
 import time
 from collections import deque
@@ -47,6 +48,10 @@ _RESTART_MAX_S: Final = 60.0
 _RESTART_RESET_S: Final = 10.0
 #: SIGKILL is sent again after this time, because a recovery may have started the command again.
 _KILL_AGAIN_S: Final = 1.0
+#: The pause before another attempt to deliver a signal to a command that does not run now.
+_SIGNAL_AGAIN_S: Final = 0.1
+#: The attempts end after this time. A command starts again within seconds after its recovery.
+_SIGNAL_TIMEOUT_S: Final = 30.0
 #: The errors of a signal for a command that does not run. The command's stream says why.
 _NOTHING_TO_KILL: Final = frozenset(
     {"EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "SANDBOX_RESTORED"}
@@ -513,8 +518,17 @@ class Container:
         if self.health is not None:
             await self.health.watch(box, lambda status: self.emit_event(f"health_status: {status}"))
 
-    async def kill(self, signal: int) -> None:
-        """Send a signal to the command. After SIGKILL, wait for its end."""
+    async def kill(self, signal: int, *, may_defer: bool = False) -> None:
+        """Send a signal to the command. After SIGKILL, wait for its end.
+
+        Args:
+            signal: The number of the signal.
+            may_defer: Whether to return although the command has not got the signal yet. It then
+                gets the signal if a recovery starts it again.
+
+        Raises:
+            DockerError: The container does not run, or its command did not get the signal.
+        """
         if not self.is_running:
             raise DockerError(
                 409, f"cannot kill container: {self.name}: container {self.id} is not running"
@@ -529,6 +543,9 @@ class Container:
                 if self.status == "restarting":
                     self._stop_restarting()
                     return
+        if signal != SIGKILL and not may_defer:
+            await self._deliver_signal(signal, runs)
+            return
         while self.stream is not None and self.runs == runs:
             if self._is_stopped:
                 self._stop_signal = signal
@@ -541,9 +558,28 @@ class Container:
                 async with asyncio.timeout(_KILL_AGAIN_S):
                     await self.wait_for(lambda: self.runs > runs)
 
-    async def _send_signal(self, signal: int) -> None:
+    async def _deliver_signal(self, signal: int, runs: int) -> None:
+        """Send a signal until the command has got it, or has exited by itself.
+
+        After a recovery, the signal can reach the next node before the command does.
+        """
+        end_s = math.inf
+        while self.runs == runs:
+            refusal = await self._send_signal(signal)
+            if refusal is None or refusal.reason == "EXEC_ENDED":
+                if self._is_stopped and self.runs == runs:
+                    self._stop_signal = signal
+                return
+            end_s = min(end_s, time.monotonic() + _SIGNAL_TIMEOUT_S)
+            if time.monotonic() >= end_s:
+                raise DockerError(500, f"{self.name} did not get the signal: {refusal.message}")
+            await asyncio.sleep(_SIGNAL_AGAIN_S)
+        raise DockerError(409, f"{self.name} did not get the signal: it is not running any more")
+
+    async def _send_signal(self, signal: int) -> PrismError | None:
+        """Send a signal once. Return the error if the command does not run now."""
         if self.box is None or self.stream is None:
-            return
+            return None
         request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
         request.first_process_only = signal != SIGKILL
         try:
@@ -551,11 +587,13 @@ class Container:
         except PrismError as error:
             if error.reason not in _NOTHING_TO_KILL:
                 raise
+            return error
+        return None
 
     async def stop(self, timeout_s: float, signal: int) -> None:
         """Send a signal, and SIGKILL after `timeout_s`. A negative timeout waits forever."""
         self._is_stopped = True
-        await self.kill(signal)
+        await self.kill(signal, may_defer=True)
         try:
             async with asyncio.timeout(timeout_s if timeout_s >= 0 else None):
                 await self.wait_for(lambda: not self.is_running)

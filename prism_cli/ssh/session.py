@@ -240,8 +240,11 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
                 if self._terminal is not None and self._size() != self._terminal:
                     self._terminal = self._size()
                     await process.resize(*self._terminal)
-                while self._signals:
+            while self._signals:
+                try:
                     await process.kill(self._signals.popleft())
+                except PrismError as error:  # SSH has no reply to a signal
+                    self._print_error(f"the command did not get a signal: {format_error(error)}")
 
     async def _hang_up(self, process: AsyncExec, limit: asyncio.Timeout) -> None:
         """End a command whose client has disconnected. Processes in tmux or under nohup stay.

@@ -13,6 +13,8 @@ from prism_cli.docker.routes.streams import start_exec
 from prism_contract.errors import NotFoundError
 from prism_contract.keep_alive import only_keeps_alive
 
+_NOT_STARTED = NotFoundError("it has not started again yet")
+
 
 def _running(box: Mock, tasks: asyncio.TaskGroup) -> Container:
     settings = Mock(config={"Labels": {}, "Image": "a"}, argv=["server"], stop_signal=SIGTERM)
@@ -23,17 +25,27 @@ def _running(box: Mock, tasks: asyncio.TaskGroup) -> Container:
     return container
 
 
-@pytest.mark.parametrize("first_answer", [None, NotFoundError("it has not started again yet")])
+@pytest.mark.parametrize("refusals", [0, 2])
 @pytest.mark.parametrize(("signal", "count"), [(SIGTERM, 2), (SIGHUP, 1)])
-async def test_only_a_signal_that_stops_a_container_is_sent_again(
-    first_answer: Exception | None, signal: int, count: int
+async def test_each_signal_arrives_and_only_one_that_stops_a_container_is_sent_again(
+    refusals: int, signal: int, count: int
 ) -> None:
-    call = AsyncMock(side_effect=[first_answer, None])
+    call = AsyncMock(side_effect=[*refusals * [_NOT_STARTED], None, None])
     async with asyncio.TaskGroup() as tasks:
         container = _running(Mock(call=call), tasks)
         await container.kill(signal)
         container._record_move()  # noqa: SLF001
-    assert [it.args[1].signal for it in call.call_args_list] == [signal] * count
+    assert [it.args[1].signal for it in call.call_args_list] == [signal] * (refusals + count)
+
+
+async def test_the_signal_of_a_stop_follows_the_second_start() -> None:
+    call = AsyncMock(side_effect=[_NOT_STARTED, None])
+    async with asyncio.TaskGroup() as tasks:
+        container = _running(Mock(call=call), tasks)
+        await container.kill(SIGTERM, may_defer=True)
+        assert call.call_count == 1
+        container._record_move()  # noqa: SLF001
+    assert call.call_count == 2
 
 
 @pytest.mark.parametrize(("moves", "status"), [(True, "healthy"), (False, "unhealthy")])
