@@ -209,8 +209,10 @@ class Gate:
         if (states := self._states) is None:
             return False
         if is_recovering_from_history(row):
-            # A running command may need further calls to finish.
-            return lets_calls_finish(row) or row.state in states - STARTING
+            # A running command may need further calls to finish. But a node that is drained before
+            # the sandbox runs there knows nothing of the commands and files of earlier nodes.
+            has_run = bool(row.ready_ms)
+            return lets_calls_finish(row) or (has_run and row.state in states - STARTING)
         can_stay_saved = SandboxState.SAVED in states and bool(row.node_id)
         return row.state in states and (can_stay_saved or not is_saved_or_saving(row))
 
@@ -349,6 +351,8 @@ class Gate:
         if _has_moved(before, row) and not isinstance(error, RemoteError | DeadlineError):
             return _repeat(row)
         if self._is_attach and row.interrupted_by and error.reason == NotFoundError.reason:
+            if row.placed_epoch != before.placed_epoch and _has_moved(before, row):
+                return _repeat(row)  # the node may have got the sandbox back, and not run it yet
             text = f"sandbox {row.name} was started again, without its earlier commands"
             condition = Condition(row.name, row.state.public.name, row.interrupted_by)
             return condition.explain(SandboxGoneError(text))
