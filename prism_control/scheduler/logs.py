@@ -260,6 +260,8 @@ class LogPlanner:
             has_successor = any(map(self._stays, set(log.holders) - {node_id}))
             if has_successor and self.unchecked_drains(log):
                 return True
+            if log.is_damaged:  # its copy cannot end, so the node keeps an only copy
+                return bool(self.unchecked_drains(log))
             if log.writer != node_id and self._stays(log.writer) and not log.is_complete:
                 return False
             is_copied = bool(log.joining or self.next_place(log))

@@ -50,7 +50,12 @@ class Repairer:
 
     async def read(self, number: int, *, from_disk: bool = False) -> bytes:
         """Return a good copy of a file, which the replica then has too."""
-        if not (data := await self._read_own(number, from_disk=from_disk)):
+        try:
+            data = await self._read_own(number, from_disk=from_disk)
+        except OSError:
+            self.report(number)  # the file may be good, so it is not replaced or given up
+            raise
+        if not data:
             self.report(number)
             async with self._lock:
                 data = await self._read_own(number) or await self._repair(number)

@@ -52,8 +52,9 @@ class LogChecks:
 
     def begin_for_drain(self, planner: LogPlanner, log: LogRow, now_ms: int) -> bool:
         """Begin a check if a drain waits for one. Return False if too many run for that."""
-        # A new replica needs no check, because each file is checked when it is sent.
-        if log.joining or not (drains := planner.unchecked_drains(log)):
+        # A new replica needs no check, because each file is checked when it is sent. But the copy
+        # of a damaged log may never end, and only a check tells whether the damage is still there.
+        if (log.joining and not log.is_damaged) or not (drains := planner.unchecked_drains(log)):
             return True
         check = self.running.get(log.id)
         if check is None and len(self.running) >= 2 * _CHECKS_MAX:
