@@ -99,7 +99,10 @@ class AdoptHandler:
             except TimeoutError:
                 # A guest with its own kernel can refuse to answer. `SandboxMonitor` tries again.
                 self._wait_s = limits.ADOPT_WAIT_AGAIN_S
-            except (OSError, SandboxGoneError):
+            except OSError as error:
+                # This agent lacks descriptors, memory or disk space. `SandboxMonitor` tries again.
+                log_warning("cannot connect to a sandbox yet", record, error)
+            except SandboxGoneError:
                 handle.running.guest.close()
                 handle.running = None
         if handle.running is None and runtime is not None and record.phase is not Phase.DELETED:

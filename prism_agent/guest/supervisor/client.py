@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Final
 
 from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
@@ -15,6 +17,9 @@ from prism_agent.guest.supervisor.protocol import Event, Message, ProtocolError,
 from prism_contract.errors import SandboxGoneError, WrongStateError
 
 logger = logging.getLogger(__name__)
+
+#: The errors of an agent that lacks descriptors or memory. They say nothing about a sandbox.
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 
 
 async def _connect(connection: socket.socket, address: str) -> None:
@@ -81,6 +86,7 @@ class SupervisorClient:
 
         Raises:
             SandboxGoneError: The supervisor does not answer, or shares no version with this agent.
+            OSError: This agent lacks descriptors or memory.
         """
         loop = asyncio.get_running_loop()
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -95,6 +101,8 @@ class SupervisorClient:
                 os.close(descriptor)
         except OSError as error:
             connection.close()
+            if error.errno in _SHORTAGES:
+                raise
             why = str(error) or "it accepts no connection"  # a TimeoutError has no text
             raise SandboxGoneError(f"the sandbox does not answer: {why}") from None
         self._socket = connection

@@ -122,6 +122,7 @@ class ExecTracker(ExecControl):
 
         Raises:
             SandboxGoneError: The supervisor does not answer.
+            OSError: This agent lacks descriptors, memory or disk space.
         """
         if since_s is not None:
             self.activity.reset(since_s)

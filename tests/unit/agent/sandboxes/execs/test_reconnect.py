@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import socket
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock
@@ -106,6 +107,27 @@ async def test_a_silent_supervisor_does_not_hold_up_the_start_of_the_agent(
         supervisor.drop()
         start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
         assert (await node.sandboxes.access.execs(SANDBOX).start(start)).running
+
+
+async def test_an_agent_without_a_free_descriptor_does_not_kill_the_sandbox_that_it_adopts(
+    tmp_path: Path,
+    child: subprocess.Popen[bytes],
+    supervisor: Supervisor,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    errors = [OSError(errno.EMFILE, "Too many open files")]
+    connect = socket.socket.connect
+
+    def fail_once(connection: socket.socket, address: str) -> None:
+        if errors:
+            raise errors.pop()
+        connect(connection, address)
+
+    monkeypatch.setattr(socket.socket, "connect", fail_once)
+    async with Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child).running() as node:
+        start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
+        assert (await node.sandboxes.access.execs(SANDBOX).start(start)).running
+    assert not errors
 
 
 async def test_a_silent_supervisor_gets_its_lease(tmp_path: Path, supervisor: Supervisor) -> None:
