@@ -142,7 +142,17 @@ class StepOpener:
     ) -> None:
         if not below.layers:
             return
-        base = await self._find_snapshot(wanted.base)
+        try:
+            base = await self._find_snapshot(wanted.base)
+        except PrismError as error:
+            if error.reason != "SNAPSHOT_UNKNOWN":
+                raise
+            raise WrongStateError(
+                error.message,
+                reason=error.reason,
+                retry_after_s=error.retry_after_s,
+                metadata={BASE_UNAVAILABLE: "true"},
+            ) from None
         # Otherwise the writer could name the layers of another project.
         if base is None or base.is_machine or base.blobs[: len(below.layers)] != below.layers:
             raise damaged("it does not fit the snapshot from which its sandbox has started")

@@ -15,6 +15,7 @@ from prism.agent.v1 import calls_pb2, steps_pb2
 
 from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
+from prism_contract.rpc.status import RemoteError
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories.readers import (
     log_of,
@@ -30,6 +31,7 @@ from prism_control.state.histories import (
     Stream,
     stream_until,
 )
+from prism_control.state.history_handlers import HISTORY_LOST
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
@@ -62,6 +64,10 @@ class _NewNodeError(PrismError):
 
 class _StillLoadingError(_NewNodeError):
     """The new node says that it makes progress with the data that the step needs."""
+
+
+class _BaseLostError(PrismError):
+    """The step needs the snapshot from which its sandbox has started, and no replica is left."""
 
 
 class Recoveries:
@@ -157,7 +163,11 @@ class Recoveries:
                 skipped = UNCOPIED_STEPS_MAX
             if history and summary.HasField("files_step"):
                 step = Step(history, stream, log_of(machine, stream).in_sync, summary.files_step)
-                saved = await self._prepare(step, machine.find_node(row.node_id))
+                try:
+                    saved = await self._prepare(step, machine.find_node(row.node_id))
+                except _BaseLostError as error:
+                    text = f"it cannot be restored: {error.message}"
+                    return DelayHistory(row.id, row.epoch, text, is_final=True)
                 return ResumeHistory(
                     sandbox_id=row.id,
                     epoch=row.epoch,
@@ -170,7 +180,7 @@ class Recoveries:
         if restores and not await self._has_first_files(row):
             text = "it cannot be restored: no step was replicated, and no node has its first files"
             return DelayHistory(row.id, row.epoch, text, is_final=True)
-        return ResumeHistory(row.id, row.epoch, tuple(ends), calls=calls)
+        return ResumeHistory(row.id, row.epoch, tuple(ends), skipped=skipped, calls=calls)
 
     async def _prepare(self, step: Step, node: NodeRow) -> SavedRow:
         """Make the snapshot of a step on the new node."""
@@ -179,6 +189,9 @@ class Recoveries:
         except PrismError as error:
             if error.reason == StepPendingError.reason:
                 raise _StillLoadingError(error.message) from None
+            # Only the catalogue decides that. A node could name this reason too.
+            if error.reason == HISTORY_LOST and not isinstance(error, RemoteError):
+                raise _BaseLostError(error.message) from None
             raise _NewNodeError(error.message) from None
 
     async def _read(
