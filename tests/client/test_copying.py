@@ -109,6 +109,7 @@ class SlowSource:
     """A connection whose archive stalls in the middle of its first file."""
 
     timeout_s = sandbox_timeout_s = 60
+    note_durable_step = Mock()
 
     def __init__(self) -> None:
         self.stalled = asyncio.Event()

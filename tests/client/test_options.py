@@ -36,7 +36,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "cpu": 1,
         "memory": "1Gi",
         "disk": "1Gi",
-        "processes": 1,
+        "processes": 2,
         "output_rate": "1Mi",
         "env": {"A": "1"},
         "labels": {"a": "b"},

@@ -258,7 +258,7 @@ def test_text_that_is_not_unicode_is_an_error_of_prism(prism: Prism) -> None:
     half = "a\ud83d"
     calls: list[tuple[str, Callable[[], object]]] = [
         ("command", lambda: sandbox.exec(f"echo {half}")),
-        ("data", lambda: sandbox.exec(["echo"], input=half)),
+        ("input", lambda: sandbox.exec(["echo"], input=half)),
         ("env", lambda: sandbox.exec(["env"], env={"A": half})),
         ("data", lambda: sandbox.files.write("/a", half)),
         ("path", lambda: sandbox.files.read(half)),

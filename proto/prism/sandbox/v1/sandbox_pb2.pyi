@@ -3195,13 +3195,15 @@ class ExecExit(_message.Message):
         reason: _builtins.str = ...,
         step: _builtins.int = ...,
         usage: Global___ExecUsage | None = ...,
-        durable_step: _builtins.int = ...,
+        durable_step: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step", "exit_code", b"exit_code", "reason", b"reason", "signal", b"signal", "step", b"step", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step", "exit_code", b"exit_code", "reason", b"reason", "signal", b"signal", "step", b"step", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__durable_step: _TypeAlias = _typing.Literal["durable_step"]  # noqa: Y015
+    _WhichOneofArgType__durable_step: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__durable_step) -> _WhichOneofReturnType__durable_step | None: ...
 
 Global___ExecExit: _TypeAlias = ExecExit  # noqa: Y015
 
@@ -4053,13 +4055,15 @@ class FileInfo(_message.Message):
         group_id: _builtins.int = ...,
         access_time: _timestamp_pb2.Timestamp | None = ...,
         change_time: _timestamp_pb2.Timestamp | None = ...,
-        durable_step: _builtins.int = ...,
+        durable_step: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_time", b"access_time", "change_time", b"change_time", "modify_time", b"modify_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "access_time", b"access_time", "change_time", b"change_time", "durable_step", b"durable_step", "modify_time", b"modify_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_time", b"access_time", "attributes", b"attributes", "change_time", b"change_time", "durable_step", b"durable_step", "group", b"group", "group_id", b"group_id", "link_target", b"link_target", "mode", b"mode", "modify_time", b"modify_time", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "type", b"type", "user_id", b"user_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "access_time", b"access_time", "attributes", b"attributes", "change_time", b"change_time", "durable_step", b"durable_step", "group", b"group", "group_id", b"group_id", "link_target", b"link_target", "mode", b"mode", "modify_time", b"modify_time", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "type", b"type", "user_id", b"user_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__durable_step: _TypeAlias = _typing.Literal["durable_step"]  # noqa: Y015
+    _WhichOneofArgType__durable_step: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__durable_step) -> _WhichOneofReturnType__durable_step | None: ...
 
 Global___FileInfo: _TypeAlias = FileInfo  # noqa: Y015
 
@@ -4517,13 +4521,15 @@ class RemoveFileResponse(_message.Message):
     def __init__(
         self,
         *,
-        durable_step: _builtins.int = ...,
+        durable_step: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__durable_step: _TypeAlias = _typing.Literal["durable_step"]  # noqa: Y015
+    _WhichOneofArgType__durable_step: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__durable_step) -> _WhichOneofReturnType__durable_step | None: ...
 
 Global___RemoveFileResponse: _TypeAlias = RemoveFileResponse  # noqa: Y015
 
@@ -4761,12 +4767,14 @@ class WriteArchiveResponse(_message.Message):
         size_bytes: _builtins.int = ...,
         problems: _abc.Iterable[Global___CopyProblem] | None = ...,
         failures: _builtins.int = ...,
-        durable_step: _builtins.int = ...,
+        durable_step: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durable_step", b"durable_step", "failures", b"failures", "files", b"files", "problems", b"problems", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step", "failures", b"failures", "files", b"files", "problems", b"problems", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__durable_step: _TypeAlias = _typing.Literal["durable_step"]  # noqa: Y015
+    _WhichOneofArgType__durable_step: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__durable_step) -> _WhichOneofReturnType__durable_step | None: ...
 
 Global___WriteArchiveResponse: _TypeAlias = WriteArchiveResponse  # noqa: Y015

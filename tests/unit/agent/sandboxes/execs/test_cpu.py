@@ -6,13 +6,13 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from prism_agent.guest.supervisor.output_store import RingStore
 from prism_agent.guest.supervisor.protocol import Reason, State
 from prism_agent.linux.cpu_load import IdleTime, is_any_runnable
 from prism_agent.sandboxes.execs import cpu
-from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, ExecUsage
+from prism_agent.sandboxes.execs.exec import ExecUsage
 from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
 from prism_contract.errors import NotServedError
+from tests.unit.agent.sandboxes.execs.fakes import limited_exec
 
 
 @pytest.mark.parametrize(
@@ -36,24 +36,6 @@ def test_the_wait_in_ten_seconds(
         footprint.cpu_ns.return_value = wait.cpu_ns + int(used[step % len(used)] * 1e8)
         wait.add(IdleTime(idle * step / 10, step / 10), footprint, lambda: runnable)
     assert wait.total_s == pytest.approx(wait_s, abs=0.1)
-
-
-def limited_exec(directory: Path) -> Exec:
-    """Return an exec with a timeout of 10 s, and 9 s of CPU time."""
-    record = ExecRecord(
-        exec_id="ex",
-        number=1,
-        request_id="",
-        digest="",
-        argv=[],
-        start_time_s=0,
-        oom_kills=0,
-        stdin=False,
-        timeout_s=10,
-        cpu_time_ns=9 * 10**9,
-        usage=ExecUsage(0, 0, 0, 0, False),
-    )
-    return Exec(RingStore(directory), record)
 
 
 @pytest.mark.parametrize(

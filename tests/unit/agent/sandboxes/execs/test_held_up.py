@@ -8,7 +8,7 @@ import pytest
 from prism_agent.guest.supervisor.protocol import Reason, State
 from prism_client.aio.results import LeaseExpiredError, Result, check_cluster_faults
 from prism_client.aio.rollouts import is_fault
-from tests.unit.agent.sandboxes.execs.test_cpu import limited_exec
+from tests.unit.agent.sandboxes.execs.fakes import limited_exec
 
 
 @pytest.mark.parametrize(
