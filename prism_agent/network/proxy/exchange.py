@@ -28,9 +28,11 @@ _BLOCK_BYTES: Final = 64 * 1024
 _KEEP_ALIVE_S: Final = 60.0
 #: The same during a request. Language models can think for minutes before they answer.
 _IDLE_TIMEOUT_S: Final = 900.0
-#: After this time without data, the program gets the bytes that `Redaction` holds back. The packets
-#: of one secret follow each other faster than that.
+#: After this time without data, the program gets the bytes that `Redaction` holds back, if a
+#: message of a stream may have ended there.
 _PAUSE_S: Final = 0.05
+#: With one of these headers, a response says where its body or its chunks end.
+_FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
 #: How long to wait for the rest of the request body after the response is complete.
 _BODY_GRACE_S: Final = 1.0
 #: Errors with which a connection ends if the other side or the network does something unexpected.
@@ -287,8 +289,9 @@ class Exchange:
             Whether the connection now has another protocol, such as WebSocket.
         """
         program = self._program
+        is_framed = may_flush = False
         while True:
-            event = await self._next_event(server, redaction)
+            event = await (self._next_event(server, redaction) if may_flush else server.receive())
             if isinstance(event, h11.InformationalResponse):
                 headers = _hide(event.headers.raw_items(), redaction)
                 if event.status_code == 101:
@@ -302,6 +305,7 @@ class Exchange:
                 if event.status_code == 101:
                     return True
             elif isinstance(event, h11.Response):
+                is_framed = any(name in _FRAMING_HEADERS for name, _ in event.headers)
                 headers = _hide(event.headers.raw_items(), redaction)
                 if closes(event.headers.raw_items(), event.http_version):
                     headers.append((b"Connection", b"close"))
@@ -310,6 +314,9 @@ class Exchange:
                     h11.Response(status_code=event.status_code, headers=headers, reason=reason)
                 )
             elif isinstance(event, h11.Data):
+                # Within a chunk or a body of known size, a pause can come from the network. A
+                # program could make it fall into a secret.
+                may_flush = event.chunk_end or not is_framed
                 await program.send(h11.Data(data=redaction.feed(bytes(event.data))))
             elif isinstance(event, h11.EndOfMessage):
                 await program.send(h11.Data(data=redaction.flush()))

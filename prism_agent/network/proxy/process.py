@@ -14,6 +14,7 @@ import os
 import resource
 import socket
 import ssl
+import struct
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -89,6 +90,8 @@ _CONNECT_TIMEOUT_S: Final = 30.0
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
 _ACCEPT_PAUSE_S: Final = 0.5
+#: The value of SO_LINGER with which closing a socket resets its connection.
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
 class _ProgramTls(ssl.SSLObject):
@@ -348,9 +351,14 @@ class Proxy:
         loop = asyncio.get_running_loop()
 
         async def copy(source: socket.socket, target: socket.socket) -> None:
-            while data := await loop.sock_recv(source, _BUFFER_BYTES):
-                await loop.sock_sendall(target, data)
-                await wait_for_turn()
+            try:
+                while data := await loop.sock_recv(source, _BUFFER_BYTES):
+                    await loop.sock_sendall(target, data)
+                    await wait_for_turn()
+            except ConnectionResetError:  # the other side must not take this for the end of data
+                for each in (source, target):
+                    each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+                raise
             target.shutdown(socket.SHUT_WR)
 
         address = program.getsockname()[0].removeprefix("::ffff:")

@@ -7,7 +7,9 @@ from unittest.mock import AsyncMock, Mock
 import h11
 import pytest
 
-from prism_agent.network.proxy.exchange import HttpStream, Redaction
+from prism_agent.network.proxy import exchange
+from prism_agent.network.proxy.exchange import Exchange, HttpStream, Redaction
+from prism_agent.network.proxy.headers import HeaderSecret
 
 CHUNKS = 1000
 SECRET = b"sk-sk-1234"
@@ -71,3 +73,33 @@ async def test_a_connection_is_idle_only_if_no_data_flows_in_either_direction(
             if minute < 70:
                 assert not reading.done()
         assert reading.done()
+
+
+@pytest.mark.parametrize(
+    ("framing", "end"),
+    [
+        (b"Content-Length: 10\r\n\r\n", b""),
+        (b"Transfer-Encoding: chunked\r\n\r\na\r\n", b"\r\n0\r\n\r\n"),
+    ],
+)
+async def test_a_delay_of_the_network_within_a_secret_does_not_reveal_it(
+    framing: bytes, end: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exchange, "_PAUSE_S", 0)
+    program = asyncio.StreamReader()
+    program.feed_data(b"GET / HTTP/1.1\r\nHost: a.org\r\nConnection: close\r\n\r\n")
+    host = asyncio.StreamReader()
+    host.feed_data(b"HTTP/1.1 200 OK\r\n" + framing + SECRET[:5])
+    received = bytearray()
+    forwarding = Exchange(
+        HttpStream(h11.SERVER, program, Mock(write=received.extend, drain=AsyncMock())),
+        "a.org",
+        lambda: [HeaderSecret("placeholder", SECRET.decode())],
+        AsyncMock(return_value=HttpStream(h11.CLIENT, host, Mock(drain=AsyncMock()))),
+    )
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(forwarding.run())
+        for _ in range(100):
+            await asyncio.sleep(0)
+        host.feed_data(SECRET[5:] + end)
+    assert received.count(b"*") == len(SECRET)
