@@ -178,6 +178,8 @@ async def probe(
     statuses = await probe_all([known[name] for name in candidates(requested, vm)], image)
     working = {each.name: known[each.name] for each in statuses if each.ready}
     if not working:
+        for runtime in known.values():
+            await runtime.close()
         reasons = "; ".join(f"{each.name}: {each.message}" for each in statuses)
         failure = f"--runtime={requested}: no runtime works on this node: {reasons}"
         raise StartupError(with_remedies(failure, data.path))

@@ -44,18 +44,16 @@ class SupervisedForward(FramedForward):
             self._shared.directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
         )
         name = f"{self._number}{protocol.SHARED_PORT}"
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        uid = self._shared.uid
         try:
-            # The path of the directory may be longer than a Unix socket address can be.
-            listener.bind(f"/proc/self/fd/{directory}/{name}")
-            os.chown(
-                name, self._shared.uid, self._shared.uid, dir_fd=directory, follow_symlinks=False
-            )
-            listener.listen(1)
-            listener.setblocking(False)
-            yield listener
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+                # The path of the directory may be longer than a Unix socket address can be.
+                listener.bind(f"/proc/self/fd/{directory}/{name}")
+                os.chown(name, uid, uid, dir_fd=directory, follow_symlinks=False)
+                listener.listen(1)
+                listener.setblocking(False)
+                yield listener
         finally:
-            listener.close()
             with contextlib.suppress(OSError):
                 os.unlink(name, dir_fd=directory)
             os.close(directory)

@@ -71,7 +71,7 @@ def find_runsc() -> Runsc:
         path = os.path.expanduser(candidate)
         if path and (configured or os.access(path, os.X_OK)):
             try:
-                found.append(_check_release(path))
+                found.append(_check_release(os.path.abspath(path)))
             except NoRunscError as problem:
                 problems.append(f"{VARIABLE}: {problem}" if configured else str(problem))
     if found:
@@ -87,6 +87,7 @@ def _check_release(path: str) -> Runsc:
             [path, "--version"],
             capture_output=True,
             text=True,
+            errors="replace",
             timeout=_TIMEOUT_S,
             check=True,
         )

@@ -13,7 +13,7 @@ from prism_contract.errors import StartupError
 async def working_runtimes(monkeypatch: pytest.MonkeyPatch, *ready: str) -> list[str]:
     known = {}
     for name in ("namespaces", "gvisor", "fake"):
-        known[name] = Mock(
+        known[name] = AsyncMock(
             probe_timeout_s=30, probe=AsyncMock(return_value=Probe(name in ready, message="broken"))
         )
         known[name].name = name
