@@ -116,12 +116,13 @@ class WatchedTree:
         #: have the events of their creation.
         self._found: set[tuple[int, str]] = set()
         self.top = Directory(None, "")
-        try:
-            self.queue = inotify.Inotify()
-        except OSError as error:
-            if error.errno != errno.EMFILE:
-                raise
-            raise _too_many_watches("fs.inotify.max_user_instances") from None
+        with translate_os_errors(path):
+            try:
+                self.queue = inotify.Inotify()
+            except OSError as error:
+                if error.errno != errno.EMFILE:
+                    raise
+                raise _too_many_watches("fs.inotify.max_user_instances") from None
 
     def close(self) -> None:
         """End all watches."""

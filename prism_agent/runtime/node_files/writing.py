@@ -59,15 +59,17 @@ class PendingFile:
         with translate_os_errors(self._path):
             old = self._find_old()
             file = self._descriptor
+            # First, so that a failure leaves the old content, and no mode forbids it.
+            set_attributes(file, attributes)
             if is_copied := old is not None and not self._can_replace(*old):
                 file = self._tree.open_old(self._path)
                 _overwrite(self._descriptor, file, self._size)
                 for name in _attributes_of(file):
                     if name.startswith("user."):
                         system.removexattr(file, name)
+                set_attributes(file, attributes)
             elif not mode:
                 mode = MODE_NEW if old is None else stat.S_IMODE(old[1].st_mode)
-            set_attributes(file, attributes)  # before the mode is set, which could forbid it
             if mode or not is_copied:
                 system.fchmod(file, mode)
             if modified_ns is not None:
@@ -85,8 +87,9 @@ class PendingFile:
         """Return whether the new file can replace an old one. If so, give it the same owner."""
         if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
             return False
-        if any(not name.startswith("user.") for name in _attributes_of(f"/proc/self/fd/{old}")):
-            return False  # such as an ACL
+        names = _attributes_of(f"/proc/self/fd/{old}") + _attributes_of(self._descriptor)
+        if any(not name.startswith("user.") for name in names):
+            return False  # such as an ACL, which the new file can inherit from its directory
         new = system.fstat(self._descriptor)
         if (new.st_uid, new.st_gid) != (status.st_uid, status.st_gid):
             try:

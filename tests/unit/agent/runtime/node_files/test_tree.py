@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import struct
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -177,3 +178,26 @@ def test_an_edit_of_a_time_creates_nothing(tmp_path: Path) -> None:
     assert not _unpack(tmp_path, Path("/"), *entries, as_edits=True)
     assert (tmp_path / "a/file").stat().st_mtime_ns == 0
     assert not (tmp_path / "b").exists()
+
+
+@needs.root
+def test_a_replaced_file_does_not_get_the_default_acl_of_its_directory(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    rules = [(1, 7, -1), (2, 7, 1234), (4, 5, -1), (16, 7, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *rule) for rule in rules)
+    os.setxattr(tmp_path, "system.posix_acl_default", acl)
+    with contextlib.closing(SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(0))) as files:
+        PendingFile(files, "/file").finish(0, None, {})
+    assert "system.posix_acl_access" not in os.listxattr(tmp_path / "file")
+
+
+def test_attributes_that_cannot_be_stored_leave_the_old_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "old").write_text("old")
+    (tmp_path / "link").symlink_to("old")
+    monkeypatch.setattr(os, "setxattr", Mock(side_effect=OSError(errno.ENOSPC, "")))
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(0))
+    with contextlib.closing(files), pytest.raises(WrongStateError, match="cannot store"):
+        PendingFile(files, "/link").finish(0, None, {"a": "b"})
+    assert (tmp_path / "old").read_text() == "old"
