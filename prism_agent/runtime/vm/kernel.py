@@ -74,7 +74,8 @@ class Kernel:
 def find_kernel() -> Path | None:
     """Return the newest kernel in the first directory that has one."""
     for directory in _KERNEL_DIRECTORIES:
-        if kernels := list(directory.glob(f"{_PREFIX}*")):
+        # Sorted, so that all nodes choose the same one of two kernels with equal numbers.
+        if kernels := sorted(directory.glob(f"{_PREFIX}*")):
             return max(kernels, key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
     return None
 

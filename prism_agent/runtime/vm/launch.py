@@ -129,7 +129,7 @@ class Launch:
         return qemu.disk_device(1 + len(disks))
 
     def add_mounts(self, settings: Sequence[str]) -> None:
-        """Add volumes and other mounts, from the settings that `Volumes.settings` yields."""
+        """Add volumes and other mounts, from the settings that `Volumes.mount_all` yields."""
         for setting in settings:
             kind = setting.partition("=")[0]
             if kind == "fill-locks":
