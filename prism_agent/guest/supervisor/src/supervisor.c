@@ -141,6 +141,8 @@ static int run_timers(void)
         next = now + TERMINALS_NS;
     if (in_machine && report_status_if_due(now) < next)
         next = report_status_if_due(now);
+    if (next < now) /* in a machine, a request can end the time of an exec that was checked already */
+        next = now;
     uint64_t wait_ns = next == UINT64_MAX ? UINT64_MAX : next - now, left_ns = lease_left_ns();
     if (left_ns < wait_ns)
         wait_ns = left_ns;

@@ -16,7 +16,9 @@
 
 #define TICKS_PER_S 100
 #define NS_PER_TICK (1000000000 / TICKS_PER_S)
-#define TEXT_BYTES (256 * 1024)
+/* Enough for /proc/cpuinfo with a thousand CPUs. Only the pages that are used take memory. */
+#define TEXT_BYTES (4 * 1024 * 1024)
+#define CPUINFO_READ_BYTES 4096
 
 static char text[TEXT_BYTES];
 static size_t text_length;
@@ -100,16 +102,14 @@ static void write_stat(void)
 static void write_cpuinfo(void)
 {
     ssize_t length;
+    int left = count_cpus();
     lseek(CPUINFO_FD, 0, SEEK_SET);
-    while (text_length < TEXT_BYTES - 1 &&
-           (length = read(CPUINFO_FD, text + text_length, TEXT_BYTES - 1 - text_length)) > 0)
-        text_length += (size_t)length;
-    text[text_length] = 0;
-    char *end = text;
-    for (int left = count_cpus(); left > 0 && (end = strstr(end, "\n\n")); left--)
-        end += 2;
-    if (end)
-        text_length = (size_t)(end - text);
+    while (left > 0 && text_length + CPUINFO_READ_BYTES <= TEXT_BYTES &&
+           (length = read(CPUINFO_FD, text + text_length, CPUINFO_READ_BYTES)) > 0)
+        /* An empty line ends the entry of a CPU. */
+        for (; length > 0 && left > 0; length--, text_length++)
+            if (text_length > 0 && text[text_length] == '\n' && text[text_length - 1] == '\n')
+                left--;
 }
 
 static void write_loadavg(void)

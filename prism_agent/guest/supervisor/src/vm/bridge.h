@@ -7,7 +7,7 @@
  *
  * To the agent, the bridge is the supervisor of the sandbox. It forwards requests to the supervisor
  * in the machine, and writes the output that comes back into the ring files. It enforces the lease
- * and the timeouts itself. When it exits, the kernel kills QEMU.
+ * itself, and tells the guest when a timeout expires. When it exits, the kernel kills QEMU.
  *
  * SIGTERM stops the programs gracefully. SIGINT kills them. In both cases the guest then syncs its
  * disk. */

@@ -65,8 +65,8 @@ extern int channel_fd;
 void send_frame(enum frame_kind kind, uint64_t id, const void *data, size_t bytes);
 /* Send the content of a file as the spec for the next frame. */
 void send_spec(int fd);
-/* Send the frames. The guest waits until all are sent, because the bridge always reads. The bridge never
- * waits. Returns whether all are sent. */
+/* Send the frames. The guest waits until all are sent, also while the bridge waits for disk space. The
+ * bridge never waits. Returns whether all are sent. */
 bool flush_channel(void);
 /* With `holds`, keep back the frames that are queued from now on. Without it, release them. */
 void hold_channel(bool holds);
