@@ -128,6 +128,12 @@ def test_numbers_and_lists_in_a_file_of_values_become_valid_flags(tmp_path: Path
     assert container["image"].endswith(":20260817")
 
 
+def test_node_group_does_not_need_the_machines_of_the_permanent_agents() -> None:
+    objects = render("--set=agent.nodeSelector.role=fixed,nodeGroups.cpu.nodeSelector.pool=cpu")
+    [group] = (each for each in objects if each["kind"] == "PodTemplate")
+    assert group["template"]["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "cpu"}
+
+
 def test_chart_refuses_founders_that_would_never_start() -> None:
     with pytest.raises(ProgramError, match=r"control\.founders"):
         render("--set=control.replicas=1")

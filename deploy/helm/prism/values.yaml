@@ -52,9 +52,10 @@ agent:
   environmentSecret: ""
   flags: {} # more flags of prism-agent, such as egress: true. A list repeats a flag: label: [a=b, c=d]
 
-# Agents that the cluster starts as pods when sandboxes wait, and stops afterwards. Each entry is a kind of them,
-# with its own nodeSelector, tolerations, resources and flags. Others are those of `agent`. If you remove an entry,
-# its pods end with their sandboxes. The image and a secret must be ready: docs/operations/providers.md#kubernetes.
+# Agents that the cluster starts as pods when sandboxes wait, and stops afterwards. Each entry is a kind of them.
+# It has the settings of `agent`. Its nodeSelector and tolerations replace those of `agent`, and its resources and
+# flags are merged with them, key by key. If you remove an entry, its pods end with their sandboxes.
+# The image and a secret must be ready: docs/operations/providers.md#kubernetes.
 nodeGroups: {}
 #  cpu: # prismctl node-group create cpu --provider kubernetes --option template=RELEASE-cpu --max 50
 #    nodeSelector: {pool: sandboxes}

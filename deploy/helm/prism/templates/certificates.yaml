@@ -17,7 +17,8 @@ spec:
   commonName: Prism {{ $name }}
   secretName: {{ $name }}-authority
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # A renewal must keep the key, or the pods would no longer trust each other's certificates.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-root}
 ---
 apiVersion: cert-manager.io/v1
