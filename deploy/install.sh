@@ -182,9 +182,8 @@ fi
 if [ "$purpose" = fuzz ] && ! echo 'int LLVMFuzzerTestOneInput() { return 0; }' |
   clang -x c -fsanitize=fuzzer,address -o /dev/null - 2>/dev/null
 then
-  # libFuzzer and the sanitisers are in a package whose name has the version of clang.
-  version=$(apt-cache depends clang 2>/dev/null | sed -n 's/.*Depends: clang-\([0-9]*\)$/\1/p')
-  packages="$packages clang libclang-rt-${version:-14}-dev llvm"
+  # libclang-rt-dev has libFuzzer and the sanitisers.
+  packages="$packages clang libclang-rt-dev llvm"
 fi
 
 if [ -n "$packages" ]; then

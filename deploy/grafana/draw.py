@@ -111,8 +111,15 @@ def text_of(value: float, unit: str) -> str:
 
 
 def draw_stat(axes: Axes, panel: dict[str, Any], series: list[Series]) -> None:
-    """Draw the current value, or the name of its series, in the color of its threshold."""
-    name, value = next((name, values[-1]) for name, values in series if math.isfinite(values[-1]))
+    """Draw the current value, or the name of its series, in the color of its threshold.
+
+    Raises:
+        DashboardError: No series has a current value.
+    """
+    current = [(name, values[-1]) for name, values in series if math.isfinite(values[-1])]
+    if not current:
+        raise DashboardError(f"panel {panel['title']!r}: no current data")
+    name, value = current[0]
     field = panel["fieldConfig"]["defaults"]
     steps = field["thresholds"]["steps"]
     color = [each["color"] for each in steps if each["value"] is None or each["value"] <= value][-1]

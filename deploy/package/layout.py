@@ -78,7 +78,12 @@ def main(root: Path) -> None:
     copy(SOURCE / "LICENSE", documentation / "copyright")
     for name in ("NOTICE", "deploy/release/LGPL-2.1.txt"):
         copy(SOURCE / name, documentation / Path(name).name)
-    shutil.copytree(SOURCE / "docs", documentation / "docs", ignore=shutil.ignore_patterns("*.py"))
+    shutil.copytree(
+        SOURCE / "docs",
+        documentation / "docs",
+        ignore=shutil.ignore_patterns("*.py", "__pycache__"),
+        copy_function=shutil.copyfile,  # the files of the checkout may be private
+    )
     for path in (root, *root.rglob("*")):
         if path.is_dir():
             path.chmod(0o755)

@@ -52,6 +52,8 @@ class LoadBalancer:
         both.write_bytes(certificate.read_bytes() + key.read_bytes())
         if self.name == "haproxy":
             changes |= {
+                "user haproxy": "",
+                "group haproxy": "",
                 "bind :8008": f"bind {self.api}",
                 "bind :443": f"bind {self.web}",
                 "/etc/haproxy/sandboxes.pem": str(both),
