@@ -40,7 +40,7 @@ class Reading(msgspec.Struct, frozen=True):
     """One measurement of a sandbox's usage and limits.
 
     Attributes:
-        cpu_s: Its CPU time since its start; 0 if nothing counts it, or it cannot be read now.
+        cpu_s: The CPU time of its cgroup; 0 if nothing counts it, or it cannot be read now.
         disk_mib: Its disk space; None if it cannot be measured now. Then the last value stays.
         cpu_cores: Its CPU limit.
     """
@@ -59,7 +59,7 @@ class CountedUsage(msgspec.Struct, omit_defaults=True):
         project: The sandbox's project.
         at_s: Up to when its time is counted, in seconds since the boot.
         runs: Whether it has processes. A stopped sandbox only uses disk space.
-        cpu_s: CPU time since its start that is counted.
+        cpu_s: CPU time of its cgroup that is counted.
         memory_mib: Memory at `at_s`; -1 if not measured since its start.
         disk_mib: Disk space at `at_s`.
     """
@@ -122,11 +122,13 @@ class UsageLedger:
 
     def start(self, sandbox_id: str, project: str) -> None:
         """Count the start of a sandbox, and its time from now on."""
-        before = self._content.sandboxes.get(sandbox_id)
-        disk_mib = 0.0 if before is None else before.disk_mib
-        self._content.sandboxes[sandbox_id] = CountedUsage(project, _now_s(), disk_mib=disk_mib)
+        self.count(sandbox_id, project, None)  # its disk until now
+        # `cpu_s` stays: a stopped sandbox keeps its cgroup, whose counter continues.
+        counted = self._content.sandboxes[sandbox_id]
+        counted.project = project
+        counted.runs = True
+        counted.memory_mib = -1.0
         self._sums(project).starts += 1
-        self.has_changes = True
 
     def add_stopped(self, sandbox_id: str, project: str, disk_mib: float) -> None:
         """Count the disk of a stopped sandbox that has come from another node, from now on."""
@@ -152,9 +154,9 @@ class UsageLedger:
         counted.at_s = now_s
         if reading is not None:
             cpu_s = reading.cpu_s or counted.cpu_s
-            # The counter begins again with each start.
-            is_same_start = cpu_s >= counted.cpu_s
-            sums.cpu_s += cpu_s - (counted.cpu_s if is_same_start else 0.0)
+            # The counter begins again if the sandbox has a new cgroup.
+            is_same_counter = cpu_s >= counted.cpu_s
+            sums.cpu_s += cpu_s - (counted.cpu_s if is_same_counter else 0.0)
             before = reading.memory_mib if counted.memory_mib < 0 else counted.memory_mib
             sums.memory_mib_s += (before + reading.memory_mib) / 2 * elapsed_s
             sums.run_s += elapsed_s

@@ -61,6 +61,7 @@ class Billing(RuleBasedStateMachine):
         self.ledger.start("job", "ml")
         self.ledger.count("job", "ml", Reading(2.0, 1.0, 1.0, 1.0, 1.0))
         self.ledger.stop("job")
+        self.ledger.forget_all_but({"server"})  # the next job is another sandbox
         self.used_s += 2
         self.unsaved_jobs_s += 2
 

@@ -117,6 +117,21 @@ def test_a_sample_while_a_sandbox_is_killed_does_not_count_its_cpu_time_again(
     ledger.stop("s")
     ledger.count("s", "ml", reading(30.0))
     assert ledger.projects["ml"].cpu_s == 30.0
+
+
+@pytest.mark.parametrize(
+    ("counter_s", "total_s"), [(40.0, 40.0), (5.0, 35.0)], ids=["same cgroup", "new cgroup"]
+)
+def test_a_restart_counts_nothing_twice_and_loses_nothing(
+    tmp_path: Path, clock: Clock, counter_s: float, total_s: float
+) -> None:
+    ledger = UsageLedger(tmp_path / "usage", "boot")
     ledger.start("s", "ml")
-    ledger.count("s", "ml", reading(40.0))
-    assert ledger.projects["ml"].cpu_s == 70.0
+    ledger.count("s", "ml", reading(30.0))
+    ledger.stop("s")
+    clock.now_s += 20
+    ledger.start("s", "ml")
+    ledger.count("s", "ml", reading(counter_s))
+    assert ledger.projects["ml"].cpu_s == total_s
+    assert ledger.projects["ml"].disk_mib_s == 200.0
+    assert ledger.projects["ml"].run_s == 0.0
