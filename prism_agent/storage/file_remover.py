@@ -112,8 +112,11 @@ def remove_tree(path: Path, *, ignore_errors: bool = False) -> None:
     """
     try:
         shutil.rmtree(path, ignore_errors, None if ignore_errors else _raise_unless_gone)
-    except RecursionError:
-        # An image or a sandbox can have thousands of nested directories.
+    except (RecursionError, OSError) as error:
+        # An image or a sandbox can have thousands of nested directories. `rmtree` needs a
+        # descriptor for each.
+        if isinstance(error, OSError) and error.errno != errno.EMFILE:
+            raise
         command = ["rm", "-rf", "--", str(path)]
         result = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
         if result.returncode != 0 and not ignore_errors:

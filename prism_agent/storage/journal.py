@@ -48,6 +48,8 @@ _TRANSACTIONS_MAX: Final = 4096
 _CHECKPOINTS_MAX: Final = 4
 #: If `journal-wal` still has more pages (64 MiB) after those, writes wait for one more checkpoint.
 _PAGES_MAX: Final = 16_384
+#: The errors of a damaged database. SQLite's message can quote damaged bytes, which are not UTF-8.
+_DAMAGE_ERRORS: Final = (sqlite3.DatabaseError, UnicodeDecodeError)
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -265,9 +267,9 @@ class Journal:
                 record = _decoder.decode(content)
                 if record.sandbox_id != key:
                     raise ValueError("it belongs to another sandbox")
-            except ValueError as error:  # includes those of msgspec
+            except (ValueError, TypeError) as error:  # a damaged column can have any type
                 self._report_damage(f"the record of sandbox {key} cannot be read: {error}")
-                if is_safe_id(key):
+                if isinstance(key, str) and is_safe_id(key):
                     unknown.add(key)
                 # The ID is damaged too, so nobody will ask to remove the record.
                 else:
@@ -308,18 +310,19 @@ class Journal:
         try:
             for statement in _SETUP:
                 connection.execute(statement)
+            connection.execute("SELECT * FROM records LIMIT 0")  # decodes the names of the columns
             (result,) = connection.execute("PRAGMA quick_check(1)").fetchone()
             if result == "ok":
                 return connection
         except sqlite3.OperationalError:  # such as a full disk
             connection.close()
             raise
-        except sqlite3.DatabaseError as error:
+        except _DAMAGE_ERRORS as error:
             result = str(error)
         self._report_damage(result)
         rows: list[tuple[str, int, bytes]] = []
         for entry in os.scandir(self.path):
-            with contextlib.suppress(sqlite3.DatabaseError):
+            with contextlib.suppress(*_DAMAGE_ERRORS):
                 rows += connection.execute(_SELECT_ONE, (entry.name,))
         connection.close()
         for suffix in ("-wal", "-shm", ""):

@@ -71,9 +71,9 @@ def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> in
             # Advance the tail, because output that was overwritten meanwhile is not in the copy.
             tail = min(ring.header().tail, header.head)
         fields = wire.RING_HEADER.pack(*header._replace(tail=tail))
-        os.pwrite(
-            file, entry[: _ENTRY.size] + fields + _SIZES.pack(len(record), size) + record, position
-        )
+        prefix = entry[: _ENTRY.size] + fields + _SIZES.pack(len(record), size) + record
+        if os.pwrite(file, prefix, position) != len(prefix):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         position = start + size
     os.ftruncate(file, position)
     return position - offset

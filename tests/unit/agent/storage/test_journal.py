@@ -100,6 +100,15 @@ def test_a_file_that_is_no_database_is_replaced(path: Path, content: bytes) -> N
         assert "the journal was damaged" in journal.problem
 
 
+def test_a_database_with_a_damaged_schema_is_replaced(path: Path) -> None:
+    write_many(path, 1)
+    content = journal_file(path).read_bytes()
+    journal_file(path).write_bytes(content.replace(b"CREATE TABLE", b"CREATE \xd4ABLE"))
+    with contextlib.closing(Journal(path)) as journal:
+        assert journal.load() == ({}, ["sb-000"])
+        assert "the journal was damaged" in journal.problem
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_a_crash_of_the_machine_loses_nothing_that_was_synced(path: Path, seed: int) -> None:
     """The file `journal-wal` is cut, as if later pages had not reached the disk."""
