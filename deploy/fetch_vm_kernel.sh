@@ -21,6 +21,7 @@ Examples:
 EOF
   exit 0
   ;;
+-*) fail "unknown option $1; see --help" ;;
 esac
 
 target=${1:-/usr/local/lib/prism/vm}
