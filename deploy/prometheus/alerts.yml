@@ -69,7 +69,8 @@ groups:
           runbook: docs/operations/alerts.md#prismnodelost
 
       - alert: PrismSandboxesLost
-        expr: max(prism_sandboxes{state="LOST"}) > min(min_over_time(prism_sandboxes{state="LOST"}[15m]))
+        # The highest number of each moment counts: a control node that catches up has too few.
+        expr: max(prism_sandboxes{state="LOST"}) > min_over_time(max(prism_sandboxes{state="LOST"})[15m:])
         labels: {severity: warning}
         annotations:
           summary: "Sandboxes were lost with their node. {{ $value }} are lost now."

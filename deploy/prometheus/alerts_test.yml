@@ -265,6 +265,14 @@ tests:
       - <<: *fires
         eval_time: 30m
 
+  - name: A new control node has an empty state at first, while old sandboxes are still lost
+    interval: 1m
+    input_series:
+      - {series: 'prism_sandboxes{instance="n1", state="LOST"}', values: '3x30'}
+      - {series: 'prism_sandboxes{instance="n2", state="LOST"}', values: '_x20 0 3x9'}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: PrismSandboxesLost}
+
   - name: An upload fails once, and later all do
     interval: 1m
     input_series:
