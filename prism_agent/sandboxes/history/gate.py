@@ -291,11 +291,12 @@ class Gate:
         await self.commit()
 
     async def release_part(self, key: int) -> None:
-        """Do the same for a piece of a command's output. It waits only if other calls run."""
+        """Do the same for a piece of a command's output. Only other calls make it need a copy."""
         self.ledger.output(key)
-        # This needs no lease: a second run must begin with the same output.
         if self._copied_version < self.ledger.version:
             await self.commit()
+        else:  # an isolated sandbox runs on without a lease, perhaps beside its next copy
+            await self._confirm()
 
     async def release_read(self, *, may_fail: bool = False) -> None:
         """Wait until something that was read from the files may leave the node.

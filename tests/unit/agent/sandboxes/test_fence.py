@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -13,6 +14,7 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.sandboxes.fence import Fence, is_isolated
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.storage.record import Record
 from prism_contract.errors import SandboxGoneError
@@ -94,6 +96,32 @@ async def test_a_way_out_opens_only_when_the_node_has_a_lease() -> None:
     reconciler.lease_regained()
     fence.changed.notify()
     await opening
+
+
+@pytest.mark.parametrize("is_ours", [True, False])
+async def test_a_sandbox_that_runs_on_shows_no_output_without_a_lease(
+    tmp_path: Path, *, is_ours: bool
+) -> None:
+    handle = restorable()
+    reconciler = Reconciler(1)
+    reconciler.assign(1, [handle.record.wanted], True)
+    reconciler.started("a", "fake")
+    fence = Fence(reconciler, Leases({}))
+    state = Mock(fence=fence, journal=Mock(directory=lambda _: tmp_path))
+    gate = Gate(state, Mock(handle=handle, log=None, next_number=1, is_abandoned=False))
+    await gate.release_part(1)
+
+    reconciler.lease_expired(["a"])
+    output = asyncio.gather(gate.release_part(1), return_exceptions=True)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert not output.done()
+
+    reconciler.assign(2, [handle.record.wanted] if is_ours else [], True)
+    reconciler.lease_regained()
+    fence.changed.notify()
+    (error,) = await output
+    assert error is None if is_ours else isinstance(error, SandboxGoneError)
 
 
 def test_a_sandbox_that_runs_on_gets_its_lease_back_only_with_the_assignments() -> None:
