@@ -14,6 +14,7 @@ from prism_cli.docker.values import Fields
 from prism_client.aio.composing import start
 from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import merge_check, wait_until_healthy
+from prism_client.aio.results import LeaseExpiredError, Result
 from prism_client.compose.model import ComposeError, HealthCheck, Project, Service
 from prism_client.compose.reader import read_project
 from prism_client.compose.values import to_count
@@ -521,6 +522,14 @@ async def test_a_health_check_gets_all_retries_in_the_working_directory(
     check = HealthCheck("a", interval_s=1e-9, retries=2)
     await wait_until_healthy(sandbox, Service("web", working_dir="/app"), check, "")
     assert sandbox.exec.call_args.kwargs["cwd"] == "/app"
+
+
+async def test_a_health_check_that_an_outage_has_held_up_does_not_count() -> None:
+    results = [LeaseExpiredError(Result(1)), Mock(exit_code=0)]
+    sandbox = Mock(exec=AsyncMock(side_effect=results))
+    check = HealthCheck("a", interval_s=1e-9, retries=1)
+    await wait_until_healthy(sandbox, Service("web"), check, "")
+    assert sandbox.exec.call_count == 2
 
 
 async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:

@@ -18,7 +18,10 @@ from prism_formats.archive.reader import ArchiveReader
 #: Where the build keeps its own files in a sandbox. They are left out of images.
 HIDDEN: Final = "/.prism-build"
 #: Paths that are skipped when the root directory of a sandbox is copied: each sandbox has its own.
-OWN: Final = (HIDDEN, "/proc", "/sys", "/dev", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf")
+OWN: Final = (
+    HIDDEN, "/proc", "/sys", "/dev", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf",
+    "/etc/.prism-names",
+)  # fmt: skip
 
 
 class Owner(NamedTuple):

@@ -10,7 +10,7 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.results import ExecTimeoutError, describe_failure
+from prism_client.aio.results import ExecTimeoutError, LeaseExpiredError, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compose.model import HealthCheck, Service
 from prism_client.errors import ClientError
@@ -89,6 +89,9 @@ async def wait_until_healthy(
             )
         except ExecTimeoutError as error:
             result = error.result
+        except LeaseExpiredError:
+            start_s = loop.time()  # the service was frozen too, so it gets its time again
+            continue
         if result.exit_code == 0:
             return
         await check_command(sandbox, service, exec_id)
