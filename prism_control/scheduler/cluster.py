@@ -15,7 +15,7 @@ from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, Reservation, Shape, shape_of
 from prism_control.scheduler.volumes import VolumeNodes
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, held_resources, is_placed
+from prism_control.state.model import SandboxRow, held_resources, holds_all_resources, is_placed
 from prism_control.state.nodes import NodeRow
 from prism_control.state.specs import NO_RESOURCES, Pairs
 from prism_daemon_base.capabilities import Capability
@@ -68,6 +68,8 @@ class ClusterView:
         self.volumes = VolumeNodes()
         #: Number of placed sandboxes with each priority.
         self.priorities: Counter[int] = Counter()
+        #: By priority and node: the number of sandboxes that hold all their resources.
+        self._running: dict[int, dict[str, int]] = {}
         #: Nodes that have gained free capacity since the scheduler last looked at them.
         self.freed_nodes: dict[str, NodeView] = {}
         #: Schedulable nodes that match the requirements, and those of them that have the image;
@@ -81,7 +83,7 @@ class ClusterView:
         for volume in machine.volumes():
             self.volumes.update(volume)
         for row in filter(is_placed, machine.sandboxes()):
-            self.priorities[row.spec.priority] += 1
+            self._count_priority(row, 1)
             self.shares.allocate(row.project, held_resources(row), 1)
             if row.spec.private is not None or row.spec.gang is not None:
                 self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
@@ -149,7 +151,7 @@ class ClusterView:
         if view is not None and is_placed(row):
             held = held_resources(row)
             view.allocate(held, sign)
-            self.priorities[row.spec.priority] += sign
+            self._count_priority(row, sign)
             self.shares.allocate(row.project, held, sign)
             if row.spec.gang is not None:
                 if sign > 0:
@@ -158,6 +160,20 @@ class ClusterView:
                     self.gangs.remove(row.id)
             if sign < 0:
                 self.capacity_freed(view)
+
+    def _count_priority(self, row: SandboxRow, sign: int) -> None:
+        priority = row.spec.priority
+        self.priorities[priority] += sign
+        if holds_all_resources(row):
+            counts = self._running.setdefault(priority, {})
+            if count := counts.pop(row.node_id, 0) + sign:
+                counts[row.node_id] = count
+            elif not counts:
+                del self._running[priority]
+
+    def nodes_below(self, priority: int) -> set[str]:
+        """Return the ids of the nodes that run a sandbox with a lower priority."""
+        return set[str]().union(*(ids for each, ids in self._running.items() if each < priority))
 
     def reserve(self, sandbox_id: str, reservation: Reservation) -> None:
         """Allocate the resources of a placement until the placement is confirmed or released."""
@@ -170,7 +186,7 @@ class ClusterView:
 
     def confirm(self, row: SandboxRow, reservation: Reservation) -> None:
         """Record that a placement is committed. Its capacity stays allocated."""
-        self.priorities[row.spec.priority] += 1
+        self._count_priority(row, 1)
         self.volumes.release(reservation.shape)
 
     def release(self, sandbox_id: str, reservation: Reservation) -> None:

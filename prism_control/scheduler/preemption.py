@@ -14,6 +14,7 @@ Until the victims have ended, `claims` reserves their room.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
@@ -24,7 +25,7 @@ from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.shares import ProjectShares
-from prism_control.scheduler.views import NodeView
+from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import Preemption
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
@@ -38,7 +39,8 @@ from prism_control.state.transitions import Cause, next_state
 
 #: Maximum waiting sandboxes that preempt others in one pass.
 PREEMPTIONS_MAX: Final = 200
-#: Backoff after a search has found no victims for a shape. It doubles with each failure.
+#: Backoff after a search has found no victims for a shape. It doubles whenever the failed searches
+#: have compared as many nodes as the cluster has.
 _PREEMPT_RETRY_MS: Final = 1000
 #: The backoff stops growing here, so that new victims are still found.
 _PREEMPT_RETRY_MS_MAX: Final = 60_000
@@ -108,6 +110,20 @@ class VictimFinder:
             self._add_victim(row)
         stuck.intersection_update(self._victims_by_node)
         self._stuck = stuck
+        #: Cached results of `promising_nodes`.
+        self._promising: dict[tuple[Shape, int], Sequence[NodeView]] = {}
+
+    def promising_nodes(
+        self, cluster: ClusterView, shape: Shape, priority: int
+    ) -> Sequence[NodeView]:
+        """Return the nodes to search. Only a sample is searched, so hopeless ones are left out."""
+        if (shape, priority) not in self._promising:
+            nodes = cluster.usable(shape)
+            if len(nodes) > _NODES_MAX:
+                ids = cluster.nodes_below(priority).union(self._victims_by_node)
+                nodes = [view for view in nodes if view.row.id in ids or view.fits(shape)]
+            self._promising[shape, priority] = nodes
+        return self._promising[shape, priority]
 
     def choose(
         self, held: ResourceAmounts, priority: int, project: str, nodes: Sequence[NodeView]
@@ -337,7 +353,8 @@ class Preemptor:
                     choices = self._choose(finder, queue, -entry[0])
                 if not choices:
                     failures += 1
-                    delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures, 10)
+                    samples = max(1, math.ceil(len(cluster.nodes) / _NODES_MAX))
+                    delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures // samples, 10)
                     queue.preempt_ms = now_ms + min(delay_ms, _PREEMPT_RETRY_MS_MAX)
                     queue.preempt_failures += 1
                     break
@@ -360,7 +377,7 @@ class Preemptor:
     def _choose(self, finder: VictimFinder, queue: ShapeQueue, priority: int) -> list[Choice]:
         """Return a place for the next sandbox of a shape, or for each one of a gang."""
         shape = queue.shape
-        nodes = self._cluster.usable(shape)
+        nodes = finder.promising_nodes(self._cluster, shape, priority)
         if shape.devices:
             # Only a sample is searched, which could miss the few nodes that have devices.
             nodes = [view for view in nodes if view.capacity.devices]

@@ -20,6 +20,7 @@ def limit_uses(tables: Tables) -> Iterator[LimitUse]:
     yield of_projects("volumes", {name: it.volume_count for name, it in indexes}, VOLUMES_MAX)
     yield tables.catalogue.limit_use()
     yield tables.histories.limit_use()
+    yield tables.usage.limit_use()
     objects = max((len(tables.catalogue.reported(it)) for it in tables.nodes), default=0)
     yield LimitUse("node_objects", objects, INVENTORY_OBJECTS_MAX)
     secrets = Counter(it.rpartition("/")[0] for it in tables.secrets if not it.startswith("/"))

@@ -9,17 +9,21 @@ See `state.commands` before you change a command, and `state.model` before you c
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import date, timedelta
+from itertools import groupby
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from prism_control.state.results import Applied
+from prism_daemon_base.limit_use import LimitUse
 
 #: Days that are kept: a year and a month, for yearly bills.
 DAYS_MAX: Final = 400
 #: Maximum number of rows of each kind. A row takes about 200 bytes of memory on each control node.
 #: Only agents add rows. A project with sandboxes needs one for each day, and one for each node.
+#: Above it, the oldest days are merged by month, and the totals of further nodes have to wait.
 _ROWS_MAX: Final = 200_000
 #: Above any amount that a cluster can reach. Sums stop here, because snapshots have only 64 bits.
 USED_MAX: Final = 1 << 60
@@ -103,22 +107,20 @@ class UsageTable:
             if known is not None and highest == before:
                 # If the total expired, the next report would count all of it again.
                 self.totals[key] = replace(known, day=self._today)
-            if highest == before or not self._has_room(key, new.project):
+            if highest == before or (known is None and len(self.totals) >= _ROWS_MAX):
                 continue
             added = [now - old for now, old in zip(astuple(highest), astuple(before), strict=True)]
             self.totals[key] = NodeTotals(*key, new.ledger_id, highest, self._today)
             row = self._today, new.project
-            sums = astuple(self.days.get(row, UsedAmounts()))
-            both = zip(sums, added, strict=True)
-            self.days[row] = UsedAmounts(*(min(old + more, USED_MAX) for old, more in both))
+            self.days[row] = _sum((self.days.get(row, UsedAmounts()), UsedAmounts(*added)))
         return Applied()
 
-    def _has_room(self, key: tuple[str, str], project: str) -> bool:
-        is_known = key in self.totals and (self._today, project) in self.days
-        return is_known or max(len(self.totals), len(self.days)) < _ROWS_MAX
+    def limit_use(self) -> LimitUse:
+        """Return the use of the limit of rows, for the kind that has more."""
+        return LimitUse("usage_rows", max(len(self.totals), len(self.days)), _ROWS_MAX)
 
     def _begin_day(self, day: int) -> None:
-        """Remove expired rows, once a day."""
+        """Remove expired rows and merge old ones, once a day."""
         if day == self._today:
             return
         self._today = day
@@ -126,6 +128,21 @@ class UsageTable:
         self.days = {key: used for key, used in self.days.items() if key[0] > oldest}
         # A total expires if it is not reported for that long. Each session of a node reports all.
         self.totals = {key: row for key, row in self.totals.items() if row.day > oldest}
+        if len(self.days) > _ROWS_MAX:
+            self._merge_oldest_months()
+
+    def _merge_oldest_months(self) -> None:
+        """Make room: move each project's usage of a month to its last row in that month."""
+        excess = len(self.days) - _ROWS_MAX
+        for _, keys in groupby(list(self.days), lambda key: _month_of(key[0])):
+            if excess <= 0:
+                break
+            by_project: dict[str, list[tuple[int, str]]] = {}
+            for key in keys:
+                by_project.setdefault(key[1], []).append(key)
+            for *earlier, last in by_project.values():
+                self.days[last] = _sum((self.days[last], *map(self.days.pop, earlier)))
+                excess -= len(earlier)
 
     def rows(self) -> tuple[UsageRow, ...]:
         """Return the used resources by day, for a snapshot."""
@@ -137,3 +154,12 @@ class UsageTable:
         self.totals = {(row.node_id, row.project): row for row in totals}
         days = (*(day for day, _ in self.days), *(row.day for row in self.totals.values()))
         self._today = max(days, default=0)
+
+
+def _sum(amounts: Iterable[UsedAmounts]) -> UsedAmounts:
+    columns = zip(*map(astuple, amounts), strict=True)
+    return UsedAmounts(*(min(sum(column), USED_MAX) for column in columns))
+
+
+def _month_of(day: int) -> date:
+    return (date(1970, 1, 1) + timedelta(day)).replace(day=1)

@@ -417,3 +417,28 @@ def test_a_victim_with_a_device_is_found_among_many_nodes_without_devices():
     leader.step()
     leader.run(create("chat", priority=1, devices=gpu))
     assert victims(leader) == {"chat": ("batch",)}
+
+
+def test_victims_on_one_of_many_nodes_are_found_at_once():
+    leader = Leader()
+    leader.run(*(register(f"n{k}", capacity=SMALL) for k in range(150)))
+    leader.run(*(create(f"s{k}", priority=5, cpu_millicores=1000) for k in range(147)))
+    leader.run(*(create(f"low{k}", cpu_millicores=1000) for k in range(3)))
+    leader.step()
+    for number in range(3):
+        leader.run(create(f"winner{number}", priority=5, cpu_millicores=1000))
+        assert list(victims(leader)) == [f"winner{number}"]
+        leader.take_over()
+
+
+def test_the_backoff_grows_slowly_if_a_search_sees_only_some_nodes(monkeypatch):
+    leader = Leader()
+    leader.run(*(register(f"n{k}", capacity=SMALL) for k in range(100)))
+    leader.run(*(create(f"s{k}", cpu_millicores=1000) for k in range(100)))
+    leader.step()
+    leader.run(create("winner", priority=1))
+    tries = []
+    monkeypatch.setattr(VictimFinder, "choose", lambda *given: tries.append(given))
+    for _ in range(5):
+        leader.step(1000)
+    assert len(tries) == 5

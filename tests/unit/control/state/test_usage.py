@@ -80,3 +80,16 @@ def test_a_total_that_a_node_still_reports_is_not_counted_again_after_a_long_tim
     for day in (100, 300, 101 + usage.DAYS_MAX):
         bench.record(day, ("n1", "idle", 10))
     assert bench.days() == {}
+
+
+def test_a_full_table_merges_the_days_of_its_oldest_months_and_loses_no_usage(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr("prism_control.state.usage._ROWS_MAX", 80)
+    bench = Bench()
+    for day in range(59):  # January and February
+        bench.record(day, ("n1", "a", day + 1), ("n1", "b", 2 * (day + 1)))
+    days = restored(bench.machine).usage.days
+    assert list(days) == sorted(days)
+    february = {(day, name): ms for day in range(31, 59) for name, ms in (("a", 1), ("b", 2))}
+    assert bench.days() == {(30, "a"): 31, (30, "b"): 62, **february}
