@@ -12,9 +12,10 @@ import logging
 import os
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
@@ -22,10 +23,16 @@ import grpc
 import grpc.aio
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
+from prism.sandbox.v1.sandbox_pb2 import BatchCreateSandboxesRequest, CreateSandboxRequest
 
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
 from prism_contract.errors import PrismError, StartupError
-from prism_contract.limits import MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX
+from prism_contract.limits import (
+    BATCH_ITEMS_MAX,
+    MOUNTS_MAX,
+    SECRETS_PER_SANDBOX_MAX,
+    VOLUMES_PER_SANDBOX_MAX,
+)
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.log_writer import StreamWriter
@@ -55,6 +62,10 @@ _ATTACHED: Final = {"secrets": "name", "volumes": "name", "mounts": "image"}
 _ATTACHED_MAX: Final = max(MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX)
 #: The fields with network rules.
 _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
+#: Names, rules and ports of a batch that are read, including repeated ones. This bounds the work.
+_BATCH_VALUES_MAX: Final = 50_000
+#: Total length of the different names and rules of a batch. This bounds the size of its line.
+_BATCH_LENGTH_MAX: Final = 128 * 1024
 #: The response fields that identify the object that a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
@@ -193,6 +204,8 @@ class AuditRecord:
         self._request = request
         if self._is_wanted:
             _copy_fields(request, self._target, _TARGETS, _REQUEST_PARTS)
+            if isinstance(request, BatchCreateSandboxesRequest):
+                self._target |= _batch_targets(request.requests)
 
     def add_response(self, response: Any, *, is_stream: bool = False) -> None:
         """Record the first response. For a stream, also write a line that the call has started."""
@@ -294,6 +307,28 @@ def _copy_fields(
             target[field.name] = [_to_text(field, each) for each in objects]
         elif field.name in _RULES:
             target[field.name] = [_rule_text(each) for each in value[: max(RULES_MAX, NAMES_MAX)]]
+
+
+def _batch_targets(requests: Sequence[CreateSandboxRequest]) -> dict[str, object]:
+    """Return the images, objects and rules that a batch of creates uses, each only once."""
+    found: dict[str, set[str]] = {}
+    marks: dict[str, object] = {}
+    count = 0
+    length = 0
+    for spec, _ in groupby(request.spec for request in requests[:BATCH_ITEMS_MAX]):
+        if count > _BATCH_VALUES_MAX or length > _BATCH_LENGTH_MAX:
+            marks["truncated"] = True
+            break
+        used: dict[str, Any] = {}
+        _copy_fields(spec, used, frozenset({"image"}), _REQUEST_PARTS)
+        if "image" in used:
+            used["images"] = [used.pop("image")]
+        for name, texts in used.items():
+            known = found.setdefault(name, set())
+            count += sum(1 + text.count(",") for text in texts)
+            length += sum(map(len, set(texts) - known))
+            known.update(texts)
+    return {**{name: sorted(texts) for name, texts in found.items()}, **marks}
 
 
 def _rule_text(rule: Any) -> str:

@@ -3,6 +3,7 @@
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from datetime import datetime
 from typing import Any, Final, TypeGuard
 
@@ -15,7 +16,7 @@ from prism_client.aio.options import new_request_id
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
-from prism_gateway.cluster import admit_large
+from prism_gateway.cluster import Cluster, admit_large
 from prism_gateway.e2b.schema import CALLS, Call, check_fields
 from prism_gateway.json_limits import parse_json
 from prism_gateway.responses import LARGE_BYTES, BodyMemory, read_body
@@ -32,6 +33,8 @@ _DIGITS_MAX: Final = 15
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 #: Key of the ASGI scope, for the fields that the body of the request may have.
 _BODY_SCHEMA_KEY: Final = "prism.e2b.fields"
+#: Key of the ASGI scope, for an `ExitStack` that ends with the handler. `charge` removes it.
+_UNTIL_ANSWERED_KEY: Final = "prism.e2b.until_answered"
 
 
 def route(call: str, handler: Callable[[Request], Awaitable[Response]]) -> Route:
@@ -42,9 +45,21 @@ def route(call: str, handler: Callable[[Request], Awaitable[Response]]) -> Route
     async def answer(request: Request) -> Response:
         check_fields(request.query_params, schema.query)
         request.scope[_BODY_SCHEMA_KEY] = schema.body
-        return await handler(request)
+        with ExitStack() as until_answered:
+            request.scope[_UNTIL_ANSWERED_KEY] = until_answered
+            return await handler(request)
 
     return Route(path, answer, methods=[method])
+
+
+def charge(request: Request, cluster: Cluster, connection: Connection) -> None:
+    """Count a request for the limit of requests until its handler ends, unless it counts already.
+
+    Raises:
+        TooManyCallsError: The token or the project has too many requests in progress.
+    """
+    if (until_answered := request.scope.pop(_UNTIL_ANSWERED_KEY, None)) is not None:
+        until_answered.enter_context(cluster.charge(connection))
 
 
 async def read_fields(request: Request, connection: Connection) -> dict[str, Any]:

@@ -7,6 +7,7 @@ the cluster keeps, so that the log need not repeat its data.
 
 import functools
 import struct
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Self, TypeVar
@@ -24,7 +25,7 @@ from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
 from prism_agent.data.snapshots.layer_format import MANIFEST_BYTES_MAX, decode_manifest
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import Saved
-from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of
+from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of, unshared_paths
 from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import (
     Form,
@@ -243,34 +244,62 @@ class Step(NamedTuple):
     earlier: tuple[str, ...] = ()
 
 
+class _Cached(NamedTuple):
+    """The files of a step in the cache of `StepTrees`.
+
+    Attributes:
+        size_bytes: The memory of the tree.
+        added_bytes: The memory that it does not share with the previous cached tree of its
+            checkpoint.
+    """
+
+    files: StepFiles
+    size_bytes: int
+    added_bytes: int
+
+
 class StepTrees:
     """Replays steps, through a `JobRunner`. Thread-safe. Methods block, and raise like `replay`."""
 
     def __init__(self, levels: Levels) -> None:
         self.levels = levels
         self._lock = threading.Lock()
-        #: By the id of a log and the last step with changes: the files and their size in memory.
-        self._cached: dict[tuple[str, Entry], tuple[StepFiles, int]] = {}
+        #: By the id of a log and the last step with changes, the oldest first.
+        self._cached: dict[tuple[str, Entry], _Cached] = {}
 
     def files(self, step: Step) -> StepFiles:
         """Return the files after a step."""
         log, steps, checkpoint, _ = step
         cached = (self._cached.get((log.id, it)) for it in reversed(steps))
-        earlier = next((it[0] for it in cached if it), None)
+        earlier = next((it.files for it in cached if it), None)
         if earlier is not None and len(earlier.steps) == len(steps):
             return earlier
         files = replay(log, earlier or before_checkpoint(checkpoint, self.levels.tree), steps)
         check_allowance(size_bytes := memory_bytes_of(files.tree))
         with self._lock:
-            self._cached[log.id, steps[-1]] = files, size_bytes
+            entry = _Cached(files, size_bytes, self._added_bytes(log.id, files))
+            self._cached.setdefault((log.id, steps[-1]), entry)
             while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:
                 del self._cached[next(iter(self._cached))]
         return files
 
     def _cached_bytes(self) -> int:
-        # Trees with the same checkpoint share most of their memory.
-        by_size = sorted(self._cached.values(), key=lambda it: it[1])
-        return sum({files.steps[0]: size for files, size in by_size}.values())
+        """Count the oldest tree of each checkpoint, and what each later one adds to it."""
+        sizes: dict[tuple[str, Entry], int] = {}
+        for (log_id, _), it in self._cached.items():
+            key = log_id, it.files.steps[0]
+            sizes[key] = sizes[key] + it.added_bytes if key in sizes else it.size_bytes
+        return sum(sizes.values())
+
+    def _added_bytes(self, log_id: str, files: StepFiles) -> int:
+        """Return `_Cached.added_bytes` for a new entry; 0 if it is the first of its checkpoint."""
+        tree = files.tree
+        for (other_id, _), it in reversed(self._cached.items()):
+            if other_id == log_id and it.files.steps[0] == files.steps[0]:
+                paths = unshared_paths(it.files.tree, tree)
+                changed = {path: tree[path] for path in paths if path in tree}
+                return memory_bytes_of(changed) + sys.getsizeof(tree) + sys.getsizeof(files.places)
+        return 0
 
     @job()
     def save(

@@ -34,6 +34,7 @@ from prism_gateway.e2b.api.creation import create
 from prism_gateway.e2b.api.network import change_network, make_network
 from prism_gateway.e2b.api.shapes import PAUSED_STATES, describe, describe_access
 from prism_gateway.e2b.fields import (
+    charge,
     get_flag,
     get_number,
     parse_count,
@@ -116,7 +117,7 @@ class SandboxApi:
         )
 
     def _connect(self, request: Request, region: str = "") -> Connection:
-        """Return the client's connection to the cluster.
+        """Return the client's connection to the cluster, and count the request for its limit.
 
         The key is mandatory, also if the cluster needs no tokens: a web page cannot send this
         header to a gateway on the visitor's machine.
@@ -126,7 +127,9 @@ class SandboxApi:
             scheme, _, key = request.headers.get("authorization", "").partition(" ")
             if scheme.lower() != "bearer" or not key:
                 raise RefusedError(401, "the header X-API-Key is missing; set E2B_API_KEY")
-        return self._cluster.connect(key, region=region)
+        connection = self._cluster.connect(key, region=region)
+        charge(request, self._cluster, connection)
+        return connection
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)

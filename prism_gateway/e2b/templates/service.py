@@ -15,11 +15,12 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.images import delete_snapshot
 from prism_client.aio.options import SandboxOptions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.image_names import DOCKER_HUB, parse_image
+from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_MAX, MIB
 from prism_contract.names import HOST_IMAGE, shorten
 from prism_gateway.cluster import Cluster, may_run_programs, public_id
 from prism_gateway.e2b.fields import (
+    charge,
     get_list,
     get_number,
     get_text,
@@ -40,7 +41,13 @@ from prism_gateway.e2b.templates.catalog import (
     describe_templates,
 )
 from prism_gateway.e2b.templates.labels import Details
-from prism_gateway.e2b.templates.names import DEFAULT_TAG, to_image, to_snapshot, without_tag
+from prism_gateway.e2b.templates.names import (
+    DEFAULT_TAG,
+    split_reference,
+    to_image,
+    to_snapshot,
+    without_tag,
+)
 from prism_gateway.e2b.templates.programs import (
     CPU_RANGE,
     MEMORY_RANGE,
@@ -144,7 +151,9 @@ class Templates:
         key = await self._settings.keys.find(connection)
         token = self._settings.access.token(f"{found[0].id}/{files_hash}", key, "upload")
         host = request.headers.get("host", self._settings.domain)
-        scheme = request.headers.get("x-forwarded-proto", request.url.scheme)
+        # Each proxy can append its own scheme. The first one is the client's.
+        forwarded = request.headers.get("x-forwarded-proto", "")
+        scheme = forwarded.partition(",")[0].strip() or request.url.scheme
         prefix = "/e2b" if request.scope["raw_path"].startswith(b"/e2b/") else ""
         url = f"{scheme}://{host}{prefix}/template-files/{public_id(found[0])}/{files_hash}.{token}"
         return JSONResponse({"present": False, "url": url}, 201)
@@ -155,6 +164,7 @@ class Templates:
         files_hash, _, token = request.path_params["token"].partition(".")
         if not await self._settings.access.admit(f"{sandbox_id}/{files_hash}", token, "upload"):
             raise RefusedError(403, "the URL is not valid; build again")
+        charge(request, self._cluster, connection)
         chunks = read_chunks(request.receive)
         await records.write_upload(connection, sandbox_id, files_hash, chunks)
         return Response(status_code=200)
@@ -263,8 +273,10 @@ class Templates:
         connection = await self._authorize(request)
         fields = await read_fields(request, connection)
         name = get_text(fields, "name")
-        for image in [to_image(name, tag) for tag in _get_tags(fields)]:
+        images = dict.fromkeys(to_image(name, tag) for tag in _get_tags(fields))
+        for image in images:
             await _get_image(connection, image)
+        for image in images:
             await _remove_image(connection, image)
         return Response(status_code=204)
 
@@ -284,7 +296,10 @@ class Templates:
         connection = self._connect(request)
         given = request.path_params["name"]
         name = to_snapshot(given)
-        if await has_snapshot(connection, name):
+        # The template my_app is not the snapshot my-app.
+        if await has_snapshot(connection, name) and (
+            name == given or not await self._catalog.find(connection, given)
+        ):
             await delete_snapshot(connection, name)
             return Response(status_code=204)
         # A name without a tag deletes all tags of the template.
@@ -332,7 +347,7 @@ def _new_image(template: str, tag: str) -> str:
     if _BUILD_ID.fullmatch(tag):
         raise InvalidArgumentError(f"tags: {tag} looks like the id of a build; use another")
     image = to_image(template, tag)
-    if parse_image(image).registry != DOCKER_HUB or template in OWN_TEMPLATES:
+    if split_reference(image)[0] != template or template in OWN_TEMPLATES:
         raise InvalidArgumentError(f"name: {shorten(template)} cannot be built; use another")
     return image
 

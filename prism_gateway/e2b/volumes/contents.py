@@ -17,7 +17,14 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
 from prism_contract.names import shorten
 from prism_gateway.cluster import Cluster
-from prism_gateway.e2b.fields import format_time, get_number, parse_count, read_fields, route
+from prism_gateway.e2b.fields import (
+    charge,
+    format_time,
+    get_number,
+    parse_count,
+    read_fields,
+    route,
+)
 from prism_gateway.e2b.file_streams import ignore_missing_file, send_file, write_file
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
@@ -116,6 +123,7 @@ class VolumeContents:
             raise refused from None
         if not await self._settings.access.admit(volume.id, token, "volume"):
             raise refused
+        charge(request, self._cluster, connection)
         path = request.query_params.get("path", "")
         if not path:
             raise InvalidArgumentError("path: missing", field="path")
@@ -188,8 +196,7 @@ class VolumeContents:
                 await file.stat()
                 raise AlreadyExistsError(f"{shorten(file.path)} exists already; use force")
         first = pb.WriteFileRequest(sandbox=file.sandbox.id, path=file.path)
-        with self._cluster.charge(file.connection):
-            await write_file(file.connection, first, read_chunks(request.receive))
+        await write_file(file.connection, first, read_chunks(request.receive))
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()), 201)
 

@@ -290,3 +290,33 @@ async def test_a_stream_that_the_server_ends_is_recorded_with_its_status_despite
     await call.read()
     await failure(call.read())
     assert [line["result"] for line in await server.lines(2)] == ["STARTED", "UNAUTHENTICATED"]
+
+
+def target_of_batch(*specs: dict[str, Any]) -> Any:
+    log = Mock()
+    record = audit.AuditRecord(log, "/prism.X/Y", Mock(auth_context=dict), is_wanted=True)
+    record.watch(pb.BatchCreateSandboxesRequest(requests=[{"spec": each} for each in specs]))
+    record.end(grpc.StatusCode.OK)
+    return log.write.call_args.args[0].get("target")
+
+
+def test_a_batch_of_creates_names_once_all_that_its_sandboxes_use() -> None:
+    first = {"image": "a", "secrets": [{"name": "KEY"}], "env": {"A": SECRET}}
+    last = {
+        "image": "b",
+        "secrets": [{"name": "KEY"}],
+        "volumes": [{"name": "cache"}],
+        "network": {"allow_dns": [{"name": "a.org"}]},
+    }
+    assert target_of_batch(*[first] * 999, last) == {
+        "images": ["a", "b"],
+        "secrets": ["KEY"],
+        "volumes": ["cache"],
+        "allow_dns": ["a.org"],
+    }
+
+
+def test_the_line_of_a_huge_batch_is_bounded_and_says_so() -> None:
+    target = target_of_batch(*({"image": f"{number:0300}"} for number in range(1000)))
+    assert target["truncated"] is True
+    assert len(json.dumps(target)) < 150_000

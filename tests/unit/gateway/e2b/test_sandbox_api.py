@@ -10,13 +10,16 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.config import ClientConfig
 from prism_client.errors import ClientError, UnreachableError
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PrismError,
     QuotaExceededError,
+    TooManyCallsError,
 )
+from prism_gateway.cluster import Cluster
 from prism_gateway.e2b import lifecycle
 from prism_gateway.e2b.api import listing, network, service
 from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, end_label
@@ -29,7 +32,7 @@ PATH = f"/sandboxes/{ID}"
 
 async def ask(sandbox: pb.Sandbox, call: str, body: bytes = b"") -> Any:
     """Return the answer of a gateway whose cluster has one sandbox."""
-    cluster = Mock()
+    cluster = MagicMock()
     cluster.connect().call = AsyncMock(return_value=sandbox)
     settings = Settings(Mock(token=lambda *_: ""), AsyncMock(), "host", "localhost", True)
     method, url = call.split()
@@ -211,3 +214,29 @@ def test_a_network_rule_is_described_with_its_ports_and_protocol(rule: str) -> N
     made = network.make_network(fields, has_internet=True)
     assert made is not None
     assert network.describe_network(made) == fields
+
+
+@pytest.mark.parametrize(
+    "call", ["POST /sandboxes", f"POST {PATH}/timeout", f"PUT /template-files/{ID}/a.b"]
+)
+async def test_a_request_counts_for_the_limit_of_requests_until_it_ends(
+    monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    cluster = Cluster(ClientConfig(), requests_max=2)
+    monkeypatch.setattr(cluster, "connect", lambda *_, **__: cluster.own)
+    method, path = call.split()
+    headers = [(b"x-api-key", b"key")]
+    scope = {"type": "http", "method": method, "path": path, "query_string": b""}
+    router = service.SandboxApi(cluster, AsyncMock(), Mock()).router()
+
+    async def request() -> None:
+        await router({**scope, "headers": headers}, AsyncMock(side_effect=EOFError), AsyncMock())
+
+    uploads = AsyncMock(side_effect=[EOFError])
+    monkeypatch.setattr("prism_gateway.e2b.templates.records.write_upload", uploads)
+    with cluster.charge(cluster.own), pytest.raises(TooManyCallsError):
+        await request()
+    with pytest.raises(EOFError):
+        await request()
+    with cluster.charge(cluster.own):  # the failed request does not count any more
+        pass

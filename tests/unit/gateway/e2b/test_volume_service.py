@@ -65,3 +65,17 @@ async def test_transfers_count_for_the_limit_of_requests_of_their_project(
     }
     with pytest.raises(TooManyCallsError):
         await route.app(scope, AsyncMock(), AsyncMock())
+
+
+async def test_a_listing_counts_for_the_limit_of_requests_of_its_project(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(contents, "find_volume", AsyncMock(return_value=VOLUME))
+    cluster = Mock()
+    cluster.charge.side_effect = TooManyCallsError("the limit is reached")
+    routes = contents.VolumeContents(cluster, AsyncMock()).routes()
+    route = next(it for it in routes if it.path.endswith("/dir"))
+    headers = {"authorization": "Bearer token"}
+    request = Mock(headers=headers, path_params={"id": "data"}, query_params={}, scope={})
+    with pytest.raises(TooManyCallsError):
+        await route.endpoint(request)
