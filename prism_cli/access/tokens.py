@@ -139,9 +139,26 @@ def revoke(settings: Settings, token: _Token) -> None:
     The token can belong to another region. If that region is unreachable, it removes the token when
     it is reachable again.
     """
-    request = access_pb2.RevokeTokenRequest(token=token)
-    call(settings, lambda stubs: stubs.access.RevokeToken, request)
+    with Client(settings.client_config()) as client:
+        # A retry needs the id: after the removal, the name can mean a token of another project.
+        request = access_pb2.RevokeTokenRequest(token=_find_id(client, token))
+        client.call(lambda stubs: stubs.access.RevokeToken, request)
     write_removed(settings.format, [token])
+
+
+def _find_id(client: Client, reference: str) -> str:
+    """Return the id of the token that the cluster would choose for a name or an id.
+
+    If there is none, or several, return the reference, so that the cluster explains its refusal.
+    """
+    request = access_pb2.ListTokensRequest(local_use_only=True)
+    tokens = client.call(lambda stubs: stubs.access.ListTokens, request).tokens
+    if any(token.id == reference for token in tokens):
+        return reference
+    named = [token for token in tokens if token.name == reference]
+    project = client.connection.config.project or "default"
+    matches = [token for token in named if (token.project or "default") == project] or named
+    return matches[0].id if len(matches) == 1 else reference
 
 
 def _is_in_project(project: str, token: access_pb2.Token) -> bool:

@@ -13,6 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.attached_exec import EXPLANATIONS
 from prism_cli.signals import find_signal
+from prism_cli.ssh.sftp import SandboxFiles
 from prism_cli.terminal.errors import format_error, print_message, printable
 from prism_client.aio.connection import Connection, send_known_recoveries
 from prism_client.aio.exec import AsyncExec
@@ -37,6 +38,8 @@ done 2>/dev/null </etc/passwd
 _TRANSFER: Final = re.compile(r"git-(upload-pack|receive-pack|upload-archive) |rsync --server ")
 #: The command that `scp -O` runs on a server. A user's own scp command has neither option.
 _SCP_SERVER: Final = re.compile(r"scp(?: +-[a-z]+)* +-[tf] ")
+#: The line with which `scp -O` announces a file or a directory, and its mode.
+_SCP_ENTRY: Final = re.compile(rb"[CD]([0-7]{4}) ")
 #: The most of the client's input that is passed to the command at a time.
 _READ_BYTES: Final = 256 * 1024
 #: Amount of output that is buffered for the client while more output is received.
@@ -66,7 +69,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         connection: Connection,
         sandbox: pb.Sandbox,
         user: str,
-        files: Callable[[Any], Awaitable[asyncssh.SFTPServer]],
+        files: Callable[[Any], Awaitable[SandboxFiles]],
         group: asyncio.TaskGroup,
     ) -> None:
         super().__init__(self._start, self._serve_files, sftp_version=3, allow_scp=True)
@@ -74,6 +77,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         self._sandbox_record = sandbox
         self._sandbox = AsyncSandbox(connection, sandbox)
         self._files = files
+        self._file_server: SandboxFiles | None = None
         #: The task that keeps the sandbox from being idle during an SFTP session.
         self._keepalive_task: asyncio.Task[None] | None = None
         self._user = user
@@ -92,6 +96,13 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         """Accept a command. `scp -t` and `-f` of old clients need no program in the sandbox."""
         self._allow_scp = _SCP_SERVER.match(command) is not None
         return True
+
+    async def readline(self, datatype: int | None) -> bytes:
+        """Read a line. Pass on the mode in a request of `scp -O`, which asyncssh would drop."""
+        line = await super().readline(datatype)
+        if self._file_server is not None and (entry := _SCP_ENTRY.match(line)):
+            self._file_server.scp_mode = int(entry[1], 8)
+        return line
 
     def subsystem_requested(self, subsystem: str) -> bool:
         """Accept only SFTP. The base class would start a shell for any other subsystem."""
@@ -133,7 +144,8 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             print_message(format_error(error))
         if self._sandbox_record.spec.HasField("idle_timeout") and not self._client_closed.is_set():
             self._keepalive_task = self._group.create_task(self._keep_in_use())
-        return await self._files(channel)
+        self._file_server = await self._files(channel)
+        return self._file_server
 
     async def _keep_in_use(self) -> None:
         """Run an idle command, so that an open SFTP session keeps the sandbox from being idle."""

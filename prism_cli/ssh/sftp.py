@@ -85,6 +85,8 @@ class SandboxFiles(asyncssh.SFTPServer):
         self._calls = calls
         self._directory = directory
         self._homes = homes
+        #: The mode that `scp -O` has announced for its next file or directory.
+        self.scp_mode: int | None = None
         #: Files that are being written, by their paths. The API does not know them yet.
         self._open_writers: dict[str, FileWriter] = {}
         #: The directory of the last new file, which is known to exist. The next file is usually
@@ -227,8 +229,9 @@ class SandboxFiles(asyncssh.SFTPServer):
                 # everything.
                 await self._existing(parent.encode())
                 self._parent = parent
-            mode = 0o666 if attrs.permissions is None else attrs.permissions & 0o777
-            return FileWriter(self._calls, name, mode & ~_UMASK, 0)
+            default = 0o666 if self.scp_mode is None else self.scp_mode
+            mode = default if attrs.permissions is None else attrs.permissions
+            return FileWriter(self._calls, name, mode & 0o777 & ~_UMASK, 0)
         if pflags & asyncssh.FXF_EXCL:
             raise asyncssh.SFTPFileAlreadyExists(f"{info.path} already exists")
         if info.type != pb.FILE_TYPE_REGULAR:
@@ -286,7 +289,9 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def mkdir(self, path: bytes, attrs: asyncssh.SFTPAttrs) -> None:
         """Create a directory."""
-        mode = 0o777 if attrs.permissions is None else attrs.permissions & 0o777
+        # scp must be able to fill the directory.
+        default = 0o777 if self.scp_mode is None else self.scp_mode | stat.S_IRWXU
+        mode = (default if attrs.permissions is None else attrs.permissions) & 0o777
         request = pb.MakeDirectoryRequest(
             **self._calls.target, path=self._path(path), mode=mode & ~_UMASK or MODE_MIN
         )

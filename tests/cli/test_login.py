@@ -5,13 +5,14 @@ from socketserver import TCPServer
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from prism.access.v1 import access_pb2
 from prism.access.v1 import login_pb2 as pb
 
 from prism_cli.access.provider import log_in_with_browser
 from prism_cli.terminal.errors import CliError
 from prism_client.credentials import Renewal, find_renewal, find_token, store_token
 from tests.cli.runners import Run
-from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.fakes.prism import BROKEN, FakePrism
 
 
 @pytest.mark.parametrize(
@@ -57,3 +58,22 @@ def test_a_logout_revokes_the_token_whichever_project_and_region_are_chosen(
     inline("logout", "--project", "other", "--region", "west")
     (config,) = client.call_args.args
     assert config.metadata == (("authorization", "Bearer prism_a"),)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "sent"),
+    [("ci", "tk-1"), ("ci --project evals", "tk-2"), ("tk-2", "tk-2"), ("ci --project x", "ci")],
+)
+def test_a_repeated_revocation_cannot_hit_a_token_of_another_project(
+    inline: Run, fake: FakePrism, arguments: str, sent: str
+) -> None:
+    fake.answers["ListTokens"] = access_pb2.ListTokensResponse(
+        tokens=[
+            {"id": "tk-1", "name": "ci"},
+            {"id": "tk-2", "name": "ci", "project": "evals"},
+            {"id": "tk-3", "name": "tk-2"},
+        ]
+    )
+    fake.failures["RevokeToken"].append(BROKEN)
+    inline("token", "revoke", *arguments.split())
+    assert [request.token for name, request in fake.calls if name == "RevokeToken"] == [sent] * 2

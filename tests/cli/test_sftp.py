@@ -13,6 +13,7 @@ from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.open_files import FileReader, FileWriter
+from prism_cli.ssh.session import CommandSession
 from prism_cli.ssh.sftp import SandboxFiles, open_files
 
 #: The flags with which scp opens its target.
@@ -455,3 +456,34 @@ async def test_a_client_can_change_only_the_user_or_only_the_group() -> None:
     await server.fsetstat(file, only_group)
     await server.close(file)
     assert [argv[1] for argv in calls.programs] == ["8", ":9", "7:9"]
+
+
+@pytest.mark.parametrize(
+    ("sent", "mode"),
+    [
+        (b"C0600 6 key\nC0777\n\0", 0o600),
+        (b"C4777 0 tool\n\0", 0o755),
+        (b"D0550 0 directory\nE\n", 0o750),
+    ],
+)
+async def test_the_old_protocol_of_scp_keeps_the_mode_of_a_new_file(
+    monkeypatch: pytest.MonkeyPatch, sent: bytes, mode: int
+) -> None:
+    monkeypatch.setattr("prism_cli.ssh.session.get_latest", AsyncMock(return_value=pb.Sandbox()))
+    monkeypatch.setattr("prism_cli.ssh.session.ensure_running", AsyncMock())
+    calls: Any = Calls()
+    channel = Mock(is_closing=lambda: False, wait_closed=AsyncMock())
+    channel.get_loop.return_value = asyncio.get_running_loop()
+    channel.get_encoding.return_value = None, "strict"
+    channel.get_recv_window.return_value = 1000
+    channel.get_read_datatypes.return_value = channel.get_write_datatypes.return_value = ()
+    channel.get_command.return_value = "scp -r -t /"
+    served = AsyncMock(return_value=SandboxFiles(channel, calls, "/", {}))
+    session = CommandSession(Mock(), pb.Sandbox(), "", served, Mock())
+    session.connection_made(channel)
+    session.exec_requested(channel.get_command())
+    session.session_started()
+    session.data_received(sent, None)
+    session.eof_received()
+    await channel.get_connection().create_task.call_args.args[0]
+    assert calls.requests[0].mode == mode
