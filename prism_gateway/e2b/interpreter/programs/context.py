@@ -26,7 +26,8 @@ SHELL_LINE = re.compile(r"^([ \t]*)!(.*)$")
 #: directory of the last cell, and environment variables that only this cell has. The code is in a
 #: file, because an argument is limited to 128 KiB. `source` prints an error for each variable that
 #: only bash itself can set. The state file is replaced atomically, because a shell that is slow
-#: after an interruption is killed.
+#: after an interruption is killed. It begins with `cd`, which changes OLDPWD, and with the option
+#: `extglob`, without which bash cannot parse some functions.
 SHELL = r"""
 source "$0" 2>/dev/null
 __own=("${@%%=*}")
@@ -34,7 +35,8 @@ __hidden=
 [ $# = 0 ] || __hidden=$(declare -p "${__own[@]}" 2>/dev/null)
 for __each; do export "$__each"; done
 trap 'unset "${__own[@]}"; eval "$__hidden"; unset __each __hidden
-{ declare -p; declare -f; printf "cd %q\n" "$PWD"; } >"$0.$$" && command -p mv -f "$0.$$" "$0"' EXIT
+{ printf "cd %q\n" "$PWD"; shopt -p extglob; declare -p; declare -f; } >"$0.$$" &&
+command -p mv -f "$0.$$" "$0"' EXIT
 shift $#
 eval "$(<"$0.code")"
 """
@@ -104,9 +106,10 @@ class PythonRunner:
             while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
                 trace = trace.tb_next
             text = "".join(traceback.format_exception(kind, error, trace))
-            self.send(
-                {"type": "error", "name": kind.__name__, "value": str(error), "traceback": text}
-            )
+            message = "<exception str() failed>"
+            with contextlib.suppress(Exception):
+                message = str(error)
+            self.send({"type": "error", "name": kind.__name__, "value": message, "traceback": text})
 
 
 class BashRunner:

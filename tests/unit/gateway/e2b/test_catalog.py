@@ -59,3 +59,31 @@ async def test_the_url_of_an_upload_has_the_prefix_of_its_request(
     )
     answer = await dict(routes)["GET /templates/{name:path}/files/{hash}"](request)
     assert f"://api.example.org{prefix}/template-files/".encode() in answer.body
+
+
+@pytest.mark.parametrize("name", ["library/base", "docker.io/app", "ghcr.io/app", "a:b:c"])
+async def test_a_name_that_the_catalog_would_not_find_cannot_be_built(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "route", lambda *pair: pair)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "read_fields", AsyncMock(return_value={"name": name}))
+    routes: Any = service.Templates(Mock(), Mock(), Mock(), AsyncMock()).routes()
+    with pytest.raises(InvalidArgumentError, match="cannot be built"):
+        await dict(routes)["POST /v3/templates"](Mock())
+
+
+@pytest.mark.parametrize("is_built", [False, True])
+async def test_deleting_a_template_keeps_a_snapshot_with_a_similar_name(
+    is_built: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tag = Mock()
+    tag.name = "default"
+    delete_snapshot = AsyncMock()
+    monkeypatch.setattr(service, "route", lambda *pair: pair)
+    monkeypatch.setattr(service, "has_snapshot", AsyncMock(return_value=True))
+    monkeypatch.setattr(service, "delete_snapshot", delete_snapshot)
+    monkeypatch.setattr(catalog.Catalog, "find", AsyncMock(return_value=[tag] if is_built else []))
+    routes: Any = service.Templates(lambda _: AsyncMock(), Mock(), Mock(), Mock()).routes()
+    await dict(routes)["DELETE /templates/{name:path}"](Mock(path_params={"name": "my_app"}))
+    assert delete_snapshot.called != is_built

@@ -275,3 +275,15 @@ def test_any_value_in_a_table_can_be_sent(monkeypatch: pytest.MonkeyPatch) -> No
     setup = runpy.run_path(str(Path(server.__file__).with_name("setup_ipython.py")))
     columns = {(1, 2): [1.5, float("nan"), datetime.timedelta(1), datetime.date(2000, 1, 2)]}
     assert setup["to_json"](columns) == {"(1, 2)": [1.5, "nan", "1 day, 0:00:00", "2000-01-02"]}
+
+
+def test_bash_keeps_the_previous_directory_and_functions_with_extended_patterns(
+    bash: Cells, tmp_path: Path
+) -> None:
+    bash.run("shopt -s extglob\nf() { case $1 in @(a|b)) echo yes;; esac; }; cd /")
+    assert bash.print("f a; cd -") == f"yes\n{tmp_path}\n"
+
+
+def test_an_exception_without_a_text_does_not_end_its_context(python: Cells) -> None:
+    [error] = python.run("class Odd(Exception): __str__ = None\nraise Odd")
+    assert error["name"] == "Odd"
