@@ -24,7 +24,7 @@ _INTERVAL_SHARE: Final = 1 / 16
 #: A sample reads only this many threads, the newest first.
 THREADS_MAX: Final = 256
 #: Each thread delays the next sample by this time. So a sandbox with many threads takes about a
-#: hundredth of the agent's time.
+#: hundredth of the agent's time, plus one sample for each exec.
 _THREAD_DELAY_S: Final = 0.002
 #: An exec without a time limit needs no verdict. It is measured only from this age on, so that
 #: short execs cost no samples.
@@ -122,6 +122,7 @@ class CpuWatcher:
             self._wait.add(read_idle_time(), footprint)
         else:
             self._wait = CpuWait(read_idle_time(), cpu_ns)
+            self._interval_min_s = _INTERVAL_MIN_S  # the threads of earlier execs may be gone
         self._running[exec_] = self._wait.total_s
         if self._sampler is None or self._interval_s > self._interval_min_s:
             self._sample_later(footprint)

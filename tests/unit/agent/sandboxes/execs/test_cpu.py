@@ -98,6 +98,30 @@ def test_a_long_exec_without_a_time_limit_is_measured_for_the_operator(
     assert usage.cpu_wait_ns is None
 
 
+def test_the_threads_of_an_ended_exec_do_not_delay_the_first_sample_of_the_next(
+    tmp_path: Path,
+) -> None:
+    exec_ = limited_exec(tmp_path)
+    watcher = cpu.CpuWatcher(Mock())
+    loop = Mock()
+    exec_.record.cpu_time_ns = 0
+    watcher.footprint = Mock(
+        cpu_limit_cores=lambda: 1, cpu_ns=lambda: 1, threads=lambda: [0] * cpu.THREADS_MAX
+    )
+    with (
+        patch("asyncio.get_running_loop", return_value=loop),
+        patch("time.time", return_value=exec_.record.start_time_s),
+        patch.object(cpu, "read_idle_time", side_effect=[IdleTime(0, it) for it in range(3)]),
+    ):
+        watcher.begin(exec_)
+        _, sample, footprint = loop.call_later.call_args.args
+        sample(footprint)
+        assert loop.call_later.call_args.args[0] > 0.1
+        watcher.forget(exec_)
+        watcher.begin(exec_)
+        assert loop.call_later.call_args.args[0] < 0.1
+
+
 def test_a_sandbox_that_is_not_measured_refuses_the_limit(tmp_path: Path) -> None:
     with pytest.raises(NotServedError, match="cpu_time"):
         cpu.CpuWatcher(Mock()).begin(limited_exec(tmp_path))
