@@ -1,7 +1,7 @@
 """Creates certificates for daemons with the user's own certificate authority."""
 
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
@@ -32,8 +32,7 @@ def create_authority(directory: Path, days: int) -> Path:
         )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority = certificates.create_cluster_authority(days)
-    _write(directory / KEY, authority.key_pem())
-    _write(directory / CERTIFICATE, authority.certificate_pem())
+    _write(authority, directory / KEY, directory / CERTIFICATE)
     return directory / CERTIFICATE
 
 
@@ -65,6 +64,10 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
         ) from None
     except (ValueError, TypeError) as error:
         raise InvalidArgumentError(f"{directory}: the authority cannot be read: {error}") from None
+    if authority.certificate.not_valid_after_utc < datetime.now(UTC):
+        raise InvalidArgumentError(
+            f"{directory}: the authority has expired: create a new one with `prismctl cert init`"
+        )
     issued = certificates.issue(
         authority,
         role.value,
@@ -77,8 +80,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     if file.endswith("-key"):  # it would be the name of another certificate's key
         file += "_"
     path = directory / f"{file}.pem"
-    _write(directory / f"{file}-key.pem", issued.key_pem())
-    _write(path, issued.certificate_pem())
+    _write(issued, directory / f"{file}-key.pem", path)
     return path
 
 
@@ -100,6 +102,10 @@ def _host(host: str) -> x509.GeneralName:
         raise InvalidArgumentError(f"--host: {error}") from None
 
 
-def _write(path: Path, content: bytes) -> None:
-    with write_atomically(path) as file:
-        file.write(content)
+def _write(pair: certificates.Pair, key_path: Path, certificate_path: Path) -> None:
+    """Write both files before either gets its name, so that a full disk changes neither."""
+    with write_atomically(certificate_path) as certificate:
+        certificate.write(pair.certificate_pem())
+        certificate.flush()
+        with write_atomically(key_path) as key:
+            key.write(pair.key_pem())

@@ -1,5 +1,6 @@
 """`prismctl cert`: an authority, and certificates that the daemons accept."""
 
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from cryptography import x509
 from prism_cli.app import app
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import CertificateFiles, PeerRole
+from prism_daemon_base.certificates import Validity, create_authority
 
 
 def cert(*arguments: str) -> str:
@@ -85,3 +87,21 @@ def test_a_certificate_does_not_replace_the_key_of_another(
     before = {path: path.read_bytes() for path in Path("certificates").iterdir()}
     cert("issue", second)
     assert {path: path.read_bytes() for path in before} == before
+
+
+def test_a_key_stays_if_its_certificate_cannot_be_replaced(tmp_path: Path) -> None:
+    cert("init", str(tmp_path))
+    (tmp_path / "control-key.pem").write_text("old")
+    (tmp_path / "control.pem").mkdir()
+    refused = CliRunner().invoke(app, ["cert", "issue", "control", "--dir", str(tmp_path)])
+    assert refused.exit_code == 2
+    assert (tmp_path / "control-key.pem").read_text() == "old"
+
+
+def test_an_expired_authority_issues_nothing(tmp_path: Path) -> None:
+    expired = create_authority("old", Validity(timedelta(days=-1), timedelta(days=2)))
+    (tmp_path / "ca.pem").write_bytes(expired.certificate_pem())
+    (tmp_path / "ca-key.pem").write_bytes(expired.key_pem())
+    refused = CliRunner().invoke(app, ["cert", "issue", "control", "--dir", str(tmp_path)])
+    assert refused.exit_code == 2
+    assert "the authority has expired" in refused.stderr
