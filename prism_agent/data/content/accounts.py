@@ -153,7 +153,7 @@ class Accounts:
         sizes = Counter[str]()
         shared = {it.key for it in charges if it.owner == SHARED}
         limited = [it for it in charges if not (it.owner in _UNLIMITED_OWNERS or it.key in shared)]
-        for each in limited:
+        for each in {(it.owner, it.key): it for it in limited}.values():
             sizes[each.owner] += each.size_bytes
         uses = [LimitUse("store", self._total(charges), self.limit_bytes)]
         for owner, _ in sizes.most_common(1):

@@ -90,6 +90,13 @@ def test_the_gauge_of_the_store_shows_the_share_of_its_largest_project(tmp_path:
     assert accounts.limit_use() == ("store", 540, 600, "a")
 
 
+def test_data_that_is_stored_and_leased_counts_once_for_the_gauge(tmp_path: Path) -> None:
+    kind = Mock(charges=lambda: [Charge("a.1", "x", 300, is_stored=True), Charge("b.2", "y", 520)])
+    leases = Mock(all=lambda: [Mock(owner="a.1", spaces={"x": 300})])
+    accounts = Accounts(Mock(directory=tmp_path, used_bytes=820), leases, [kind], 1000)
+    assert accounts.limit_use() == ("store", 520, 525, "b")
+
+
 @needs.agent_rights
 async def test_the_store_opens_and_deletes_on_a_full_disk(tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
