@@ -116,8 +116,8 @@ async def test_docker_kill_delivers_its_signal_or_fails(tmp_path: Path, slack: i
     async with run_lab(tmp_path, slack) as lab:
         with run_engine(lab.control.api, tmp_path) as host:
             run = partial(docker, host)
-            # Either signal ends this command, whenever it arrives.
-            command = "sh", "-c", "trap 'exit 138' USR1; sleep 1000 & wait"
+            # Only a command that keeps the container alive starts again after a signal.
+            command = "sleep", "1000"
             name = (await run("run", "-d", BASE, *command)).stdout[:12]
             sandbox = await lab.prism.connect(name)
             attached = lab.begin(run("run", "--name=attached", BASE, *command, status=255))
@@ -133,7 +133,7 @@ async def test_docker_kill_delivers_its_signal_or_fails(tmp_path: Path, slack: i
             assert (await asyncio.wait_for(run("wait", name), 20 * slack)).stdout == "138\n"
 
             # The command of an attached container cannot run again after a signal.
-            signalled = lab.hold(other.id, "looked_up")
+            signalled = lab.hold(other.id, "copied")  # the gate has recorded the signal by then
             killing = lab.begin(run("kill", "-s", "INT", "attached", status=1))
             await reached(signalled, killing)
             signalled.unlink()
