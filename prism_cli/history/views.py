@@ -14,7 +14,7 @@ from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
-from prism_contract.errors import SandboxRestoredError
+from prism_contract.errors import OutcomeUnknownError, SandboxRestoredError
 from prism_contract.limits import UNCOPIED_STEPS_MAX
 
 #: A list cuts a command after this many characters.
@@ -166,7 +166,7 @@ def _status(step: pb.Step) -> str:
         ended = step.exit
         return ended.reason or (signal_name(ended.signal) if ended.signal else str(ended.exit_code))
     if step.kind == pb.STEP_KIND_FILE_CALL and step.reason:
-        return "failed"
+        return "unknown" if step.reason == OutcomeUnknownError.reason else "failed"
     if step.kind == pb.STEP_KIND_MARK:
         return "claimed"
     return "unknown" if step.kind == pb.STEP_KIND_COMMAND else ""
@@ -226,9 +226,8 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     more = step.changed_count - len(step.changed_paths)
     cpu_s = usage.cpu_time.ToNanoseconds() / 1e9
     ends_programs = step.kind in (pb.STEP_KIND_START, pb.STEP_KIND_END)
+    command = command_of(step).removesuffix("\n")
     lines = [
-        ("Step", str(step.number)),
-        *titled_lines("Command", command_of(step).splitlines()),
         ("Message", step.message),
         ("Started", format_time(step.start_time)),
         ("Took", _duration(step)),
@@ -245,7 +244,11 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
             "Changed", [*step.changed_paths, *([f"and {more:,} more"] if more > 0 else [])]
         ),
     ]
-    return [(title, text) for title, text in lines if text]
+    return [
+        ("Step", str(step.number)),
+        *titled_lines("Command", command.split("\n") if command else []),
+        *((title, text) for title, text in lines if text),
+    ]
 
 
 def block(title: str, data: bytes) -> str:

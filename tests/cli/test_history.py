@@ -162,3 +162,9 @@ def test_a_command_after_a_global_option_is_not_the_name_of_a_sandbox(
 ) -> None:
     inline("history", "-o", "json", "--verbose", "ls")
     assert fake.requests("ListHistories")
+
+
+def test_a_step_shows_the_empty_lines_of_its_script(inline: Run, fake: FakePrism) -> None:
+    fake.steps = [pb.Step(kind=pb.STEP_KIND_COMMAND, argv=["sh", "-c", "\na\n\nb\rc\n"])]
+    lines = [it.strip() for it in inline("history", "web", "0").stdout.decode().splitlines()]
+    assert lines[1:5] == ["Command:", "a", "", "b\\rc"]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ast
 import base64
+import io
 import json
 import linecache
 import os
@@ -53,7 +54,8 @@ class Interpreter:
 
     def _execute(self, code: str, name: str) -> object:
         """Run a piece of code, and return the value of its last line if it is an expression."""
-        linecache.cache[name] = (len(code), None, code.splitlines(True), name)  # for tracebacks
+        lines = io.StringIO(code, newline=None).readlines()  # `splitlines` also splits at U+2028
+        linecache.cache[name] = (len(code), None, lines, name)  # for tracebacks
         tree = ast.parse(code, name)
         last = tree.body[-1] if tree.body else None
         if isinstance(last, ast.Expr):
@@ -82,7 +84,9 @@ def _describe_error(error: BaseException) -> dict[str, str | None]:
     place = error.__traceback__
     while place is not None and not place.tb_frame.f_code.co_filename.startswith("<code"):
         place = place.tb_next
-    lines = traceback.format_exception(type(error), error, place)
+    lines = [*traceback.format_tb(place), f"{type(error).__name__}\n"]
+    with suppress(Exception):  # the code may have defined `__getattr__`
+        lines = traceback.format_exception(type(error), error, place)
     message = ""
     with suppress(Exception):  # the code may have defined `__str__`
         message = str(error)

@@ -128,7 +128,8 @@ class FirstPulls:
     ) -> list[Found]:
         """Return the nodes that have an image; empty if no node has the complete image."""
         ids = {pulled.node_id, *pulled.others} - {reader.id}
-        nodes = [row for row in map(machine.node, ids) if row is not None]
+        # A call to a lost node would delay each pull until its timeout.
+        nodes = [it for it in map(machine.node, ids) if it and it.state is not NodeState.LOST]
         found = await find_by_digest(self._api, split_owner(pulled.reference)[0], digest, nodes)
         for image, node in found:
             if node.id == pulled.node_id and not pulled.content_digest:

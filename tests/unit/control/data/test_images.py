@@ -496,3 +496,14 @@ async def test_the_fallback_for_a_failed_registry_follows_a_tag_that_was_moved_b
     await first_pulls.find(machine, second, "app:1", digest_of(good))
     found = await first_pulls.find_latest(machine, second, "app:1")
     assert [image.config for image, _ in found] == [b"good"]
+
+
+async def test_a_pull_does_not_wait_for_a_lost_node_that_had_the_image(leader: Leader) -> None:
+    leader.agents["FindImage"] = find_image = Mock(return_value=IMAGE)
+    machine = leader.machine
+    first_pulls = leader.copies.first_pulls
+    first_pulls.note(machine.find_node("n1"), "app:1", DIGEST)
+    leader.run(c.SuspectNode("n1", "i1", 0), c.LoseNode("n1", "i1", 0))
+    with pytest.raises(NotFoundError):
+        await first_pulls.find(machine, machine.find_node("n2"), "app:1", DIGEST)
+    find_image.assert_not_called()
