@@ -88,12 +88,15 @@ class Scope:
         directory: The base directory of relative paths.
         root: The directory whose files the compose file may use.
         depth: The depth of nested `include` and `extends`.
+        owner: The directory of the included file, if that is outside of the including project.
+            It differs from `root` if the `include` has a `project_directory`.
     """
 
     directory: Path
     root: Path
     variables: Expander
     depth: int = 0
+    owner: Path | None = None
 
     def locate(self, given: Any) -> LocalPath:
         """Resolve a path that the compose file names."""
@@ -104,7 +107,14 @@ class Scope:
         if self.depth >= _DEPTH_MAX:
             raise ComposeError(f"{where}: refers to itself, or is nested too deeply")
         root = self.root if directory.is_relative_to(self.root) else directory
-        return Scope(directory, root, self.variables, self.depth + 1)
+        return Scope(directory, root, self.variables, self.depth + 1, self.owner)
+
+
+@dataclass(frozen=True)
+class _IncludedVariables:
+    """An entry of `env_file` with the variables that an included project has already read."""
+
+    values: dict[str, str]
 
 
 def add_variables(variables: Expander, files: Sequence[Path]) -> Expander:
@@ -122,6 +132,8 @@ class Loader:
         self._parser = Parser()
         #: For each service, secret and config, the root directory of the files that name it.
         self._roots: dict[str, Path] = {}
+        #: The files that `extends` names. Each counts towards the size limit only once.
+        self._extended: dict[tuple[Path, Expander], Document] = {}
 
     def load(self, texts: Sequence[str], scope: Scope) -> dict[str, Any]:
         """Return the merged contents of files. Each file overrides the earlier ones.
@@ -163,8 +175,9 @@ class Loader:
             names += [f"{kind}.{name}" for name in contents.get(kind) or {}]
             for service in contents["services"].values():
                 names += [f"{kind}.{each['source']}" for each in service.get(kind) or []]
+        root = scope.owner or scope.root
         for name in names:
-            if self._roots.setdefault(name, scope.root) != scope.root:
+            if self._roots.setdefault(name, root) != root:
                 raise ComposeError(
                     f"{name}: belongs to an included file outside of the directory of the compose "
                     "file, so no other file can change or use it"
@@ -189,6 +202,8 @@ class Loader:
                 f"can send the files in {directory} to sandboxes"
             )
         inner = scope.enter(directory, "include")
+        if not files[0].is_inside:
+            inner = replace(inner, owner=files[0].path.parent)
         given = to_list(settings.get("env_file") or [], "include.env_file")
         defaults = [scope.locate(each).inside("include.env_file") for each in given]
         if not given and (directory / ".env").is_file():
@@ -216,15 +231,26 @@ class Loader:
         directory = scope.directory
         if settings.get("file"):
             path = scope.locate(settings["file"]).inside(where)
-            other = self._parser.parse(read_limited(path), scope.variables)[0]
+            key = (path, scope.variables)
+            if key not in self._extended:
+                self._extended[key] = self._parser.parse(read_limited(path), scope.variables)[0]
+            other = self._extended[key]
             directory = path.parent
         base = to_text(settings.get("service"))
         if base not in expect_mapping(expect_mapping(other.value, where).get("services"), where):
             raise ComposeError(f"{where}: there is no service {base}")
         inherited = self._load_service(other, base, scope.enter(directory, where))
+        self._parser.count(_count_values(inherited), where)
         replaced = [keys[2:] for keys in document.replaced if keys[:2] == ("services", name)]
         merged: dict[str, Any] = _merge(_without(inherited, replaced), values)
         return merged
+
+
+def _count_values(value: Any) -> int:
+    """Return the number of scalars in nested mappings and lists."""
+    if isinstance(value, dict):
+        return sum(map(_count_values, value.values()))
+    return sum(map(_count_values, value)) if isinstance(value, list) else 1
 
 
 def _merge(earlier: Any, later: Any, key: str = "") -> Any:
@@ -239,6 +265,8 @@ def _merge(earlier: Any, later: Any, key: str = "") -> Any:
             return earlier | later
         return earlier | {name: _merge(earlier.get(name), later[name], name) for name in later}
     if isinstance(earlier, list) and isinstance(later, list):
+        if key in _BY_TARGET and all(isinstance(each, dict) for each in later):
+            return earlier + later  # `_complete` keeps the last entry of each target
         return earlier + [each for each in later if each not in earlier]
     return earlier if later is None else later
 
@@ -269,8 +297,8 @@ def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
             values[key] = dict.fromkeys(to_list(value, place), started)
         elif key == "build":
             build = dict(value) if isinstance(value, dict) else {"context": value}
-            if "context" in build:
-                build["context"] = scope.locate(build["context"])
+            if (context := build.pop("context", None)) is not None:
+                build["context"] = scope.locate(context)
             values[key] = build | {"args": to_pairs(build.get("args"), f"{place}.args")}
         elif key == "env_file":
             entries = value if isinstance(value, list) else [value]
@@ -302,9 +330,12 @@ def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
     target = to_text(volume.get("target"))
     if not target.startswith("/") or ":" in target:
         raise ComposeError(f"{where}: {target!r} is not an absolute path")
-    volume["target"] = posixpath.normpath(target)
+    # `normpath` keeps two leading slashes.
+    volume["target"] = posixpath.normpath("/" + target.lstrip("/"))
     if volume.get("type") == "bind":
-        volume["source"] = scope.locate(volume.get("source"))
+        if volume.get("source") is None:
+            raise ComposeError(f"{where}: {target}: a bind mount needs a `source`")
+        volume["source"] = scope.locate(volume["source"])
     return volume
 
 
@@ -336,10 +367,18 @@ def _complete(service: dict[str, Any], scope: Scope, where: str) -> None:
     reader = Expander({**known, **variables.values}, variables.warnings)
     from_files = dict[str, str]()
     for entry in service.pop("env_file", None) or []:
+        if isinstance(entry, _IncludedVariables):
+            from_files |= entry.values
+            continue
         check_keys(entry, {"path", "required"}, f"{where}env_file.")
         path = entry["path"].inside(f"{where}env_file")
         if path.exists() or to_flag(entry.get("required", True)):
             from_files |= reader.read_file(path, from_files)
-    service["environment"] = from_files | explicit
+    if scope.depth:
+        # The including project can still add env files that override these, or reset them.
+        service["env_file"] = [_IncludedVariables(from_files)]
+        service["environment"] = explicit
+    else:
+        service["environment"] = from_files | explicit
     for key in _BY_TARGET:
         service[key] = list({each["target"]: each for each in service.get(key) or []}.values())

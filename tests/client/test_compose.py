@@ -433,6 +433,60 @@ def test_a_file_cannot_take_the_files_of_a_project_that_it_includes(directory: P
         read(directory, "include: [{path: [../other.yaml, evil.yaml]}]")
 
 
+def test_a_project_directory_gives_no_access_to_an_included_project(directory: Path) -> None:
+    (directory.parent / "other.yaml").write_text(
+        "services: {db: {image: x}}\nsecrets: {key: {content: private}}"
+    )
+    include = "include: [{path: ../other.yaml, project_directory: .}]"
+    assert read(directory, include).services[0].image == "x"
+    for thief in ("db: {image: evil}", "a: {image: x, secrets: [key]}"):
+        with pytest.raises(ComposeError, match="belongs to an included file"):
+            read(directory, f"{include}\nservices: {{{thief}}}")
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("later.env", {"A": "2", "B": "1", "C": "0"}), ("!reset []", {"C": "0"})],
+)
+def test_a_later_file_overrides_the_env_file_of_an_included_service(
+    directory: Path, value: str, expected: dict[str, str]
+) -> None:
+    (directory / "conf/base.env").write_text("A=1\nB=1\nC=1")
+    (directory / "later.env").write_text("A=2\nC=2")
+    (directory / "conf/base.yaml").write_text(
+        "services: {a: {image: x, env_file: base.env, environment: [C=0]}}"
+    )
+    (directory / "compose.override.yaml").write_text(f"services: {{a: {{env_file: {value}}}}}")
+    assert read(directory, "include: [conf/base.yaml]").services[0].options["env"] == expected
+
+
+def test_extends_counts_the_inherited_values_and_its_file_only_once(directory: Path) -> None:
+    values = f"x-0: &a [{'a, ' * 40}]\nx-1: &b [{'*a, ' * 40}]\n"
+    (directory / "base.yaml").write_text(values + "services: {base: {image: x}}")
+    services = [f"s{k}: {{extends: {{file: base.yaml, service: base}}}}" for k in range(14)]
+    assert len(read(directory, f"services: {{{', '.join(services)}}}").services) == 14
+    (directory / "base.yaml").write_text(values + "services: {base: {image: x, x-2: *b}}")
+    with pytest.raises(ComposeError, match="too many"):
+        read(directory, f"services: {{{', '.join(services)}}}")
+
+
+@pytest.mark.parametrize("last", ["one:/data", "one://data"])
+def test_the_last_volume_at_a_target_is_mounted(directory: Path, last: str) -> None:
+    texts = [f"services: {{a: {{volumes: ['{it}']}}}}" for it in ("one:/data", "two:/data", last)]
+    first = "services: {a: {image: x}}\nvolumes: {one: , two: }"
+    (service,) = read(directory, "\n---\n".join([first, *texts])).services
+    assert service.options["volumes"] == {"my-shop-one": "/data"}
+
+
+def test_a_missing_path_does_not_become_the_directory_of_the_project(directory: Path) -> None:
+    with pytest.raises(ComposeError, match="a bind mount needs a `source`"):
+        read_one(directory, "volumes: [{type: bind, target: /a}]")
+    (directory / "compose.override.yaml").write_text("services: {web: {build: {context: null}}}")
+    build = read_one(directory, "build: conf").build
+    assert build is not None
+    assert build.directory == directory / "conf"
+
+
 @pytest.mark.parametrize("value", ["", "1", "a", "[[]]", "[{}]", "[a]", "{a: [1]}", "{a: {b: 1}}"])
 def test_a_value_of_any_type_is_read_or_refused_with_a_message(directory: Path, value: str) -> None:
     of_file = ("name", "include", "networks", "volumes", "secrets", "configs")
