@@ -108,9 +108,13 @@ class Images:
             with suppress(NotFoundError):
                 return reference, await self.get(reference)
         if id_match:
-            references = {each.digest: each.references[0] for each in await self.all()}
-            if found := find_by_prefix(references, f"sha256:{id_match[1]}"):
-                return found, await self.get(found)
+            images = {each.digest: each for each in await self.all()}
+            if listed := find_by_prefix(images, f"sha256:{id_match[1]}"):
+                image = await self.get(listed.references[0])
+                if image.digest == listed.digest:
+                    return listed.references[0], image
+                # Other nodes have pulled another image with the same tag.
+                return listed.digest, await self.get(listed.digest)
         return None
 
     async def get(self, reference: str) -> pb.Image:

@@ -103,7 +103,7 @@ def load_host_key() -> "asyncssh.SSHKey":
 
 def _write_once(path: Path, data: bytes) -> None:
     """Write a file that only this user can read, unless another process has just written it."""
-    partial = path.with_suffix(f".{os.getpid()}")
+    partial = path.with_suffix(f".{os.urandom(8).hex()}")
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with open(descriptor, "wb") as file:

@@ -11,6 +11,7 @@ from prism.volume.v1.volume_pb2 import Volume
 
 from prism_cli.docker.events import Events
 from prism_cli.docker.http import DockerError
+from prism_cli.docker.images import Images
 from prism_cli.docker.output import STDOUT, Output
 from prism_cli.docker.routes import images, networks, streams, system, volumes
 from prism_cli.docker.settings import volume_name
@@ -156,3 +157,13 @@ async def test_info_counts_a_restarting_container(engine: Mock) -> None:
     engine.architecture = AsyncMock(return_value="amd64")
     engine.containers = {"a": Mock(status="restarting")}
     assert (await system.info(engine, request()))["ContainersStopped"] == 1
+
+
+async def test_an_id_finds_its_image_although_most_nodes_have_another_with_that_tag() -> None:
+    old, new = (pb.Image(digest=f"sha256:{it * 64}", references=TAGS[:1]) for it in "ab")
+    pages = MagicMock()
+    pages.__aiter__.return_value = [pb.ListImagesResponse(images=[old, new])]
+    call = AsyncMock(side_effect=lambda _, asked: old if asked.image == old.digest else new)
+    known = Images(Mock(pages=Mock(return_value=pages), call=call))
+    assert await known.find(old.digest) == (old.digest, old)
+    assert await known.find(new.digest) == (TAGS[0], new)
