@@ -65,7 +65,7 @@ def make_resolver(servers: list[tuple[str, int]]) -> dns.asyncresolver.Resolver:
         servers: Address and port of the DNS servers; empty uses those of /etc/resolv.conf.
 
     Raises:
-        OSError: `servers` is empty and /etc/resolv.conf names no server.
+        OSError: `servers` is empty and /etc/resolv.conf names no server, or is invalid.
     """
     try:
         resolver = dns.asyncresolver.Resolver(configure=not servers)
@@ -73,6 +73,8 @@ def make_resolver(servers: list[tuple[str, int]]) -> dns.asyncresolver.Resolver:
         raise OSError(
             0, "/etc/resolv.conf names no DNS server: set one with --dns-servers"
         ) from None
+    except ValueError as error:
+        raise OSError(0, f"/etc/resolv.conf is invalid ({error}): set --dns-servers") from None
     if servers:
         resolver.nameservers = [
             dns.nameserver.Do53Nameserver(address, port) for address, port in servers
@@ -229,18 +231,23 @@ class DnsResponder:
                 self._log_refusal(
                     name, address_option(resolved[0]), "the name has no public address"
                 )
+            else:  # otherwise one name without IPv6 could use up the rate limit for all names
+                self._remember(question, [], _TTL_MIN_S)
             # An error here could make a program ignore the addresses of the other IP version.
             return dns.rcode.NOERROR, [], 0
-        ttl_s = min(max(answer.rrset.ttl if answer.rrset else 0, _TTL_MIN_S), _TTL_MAX_S)
+        ttl_s = min(max(answer.chaining_result.minimum_ttl, _TTL_MIN_S), _TTL_MAX_S)
         # Addresses in special ranges are not opened here. Only a rule of the policy can allow them.
         public = [each for each in addresses if is_public(each)]
         if public:
             await self._open_firewall(groups, public)
+        self._remember(question, addresses, ttl_s)
+        return dns.rcode.NOERROR, addresses, ttl_s
+
+    def _remember(self, question: _Question, addresses: list[Address], ttl_s: float) -> None:
         self._cache[question] = (addresses, time.monotonic() + ttl_s)
         self._cache.move_to_end(question)
         while len(self._cache) > _CACHE_MAX:
             self._cache.popitem(last=False)
-        return dns.rcode.NOERROR, addresses, ttl_s
 
 
 def _address_of(record: Any) -> Address | None:

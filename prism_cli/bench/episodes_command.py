@@ -169,4 +169,8 @@ async def _remove_histories(target: "Target") -> None:
         with suppress(NotFoundError, WrongStateError):
             await histories.delete(history.sandbox_id)
 
-    await run_concurrently(await histories.list(labels=target.labels), _DELETES_IN_FLIGHT, remove)
+    found = await histories.list(labels=target.labels)
+    try:
+        await run_concurrently(found, _DELETES_IN_FLIGHT, remove)
+    except ExceptionGroup as errors:  # for a group, prismctl would print a traceback
+        raise errors.exceptions[0] from None

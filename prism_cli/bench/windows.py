@@ -42,10 +42,13 @@ class Windows:
                 task = group.create_task(work)
                 is_last = False
                 while not is_last:
+                    usage: dict[str, Usage] = {}
                     try:
-                        await asyncio.wait([task], timeout=window_s)
+                        try:
+                            await asyncio.wait([task], timeout=window_s)
+                        finally:
+                            usage = await run_in_thread(self._meter.take_usage)
                     finally:
-                        usage = await run_in_thread(self._meter.take_usage)
                         is_last = task.done()
                         await run_in_thread(show, self._end_window(usage))
         except ExceptionGroup as errors:  # for a group, prismctl would print a traceback

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PrismError,
+    SandboxGoneError,
     StepPendingError,
     WrongStateError,
 )
@@ -243,7 +245,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if history.expire_ms:
             return history
         if (row := self._api.machine().sandbox_by_id(history.id)) and not row.awaits_history:
-            await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
+            with suppress(SandboxGoneError, WrongStateError):  # the history outlives a failed start
+                await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
         await SandboxWaiter(self._api).wait_if_deleting(history.id)
         return (await self._resolve(history.owner, history.id)).row
 

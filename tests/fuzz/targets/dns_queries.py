@@ -30,7 +30,8 @@ class _Resolver:
     async def resolve(self, name: str, kind: Any, **_: Any) -> Any:
         assert name == "example.com." or name.endswith(".example.org."), name
         text = "8.8.8.8" if kind == dns.rdatatype.A else "2606:4700::1"
-        return SimpleNamespace(rrset=dns.rrset.from_text(name, 60, "IN", kind, text))
+        rrset = dns.rrset.from_text(name, 60, "IN", kind, text)
+        return SimpleNamespace(rrset=rrset, chaining_result=SimpleNamespace(minimum_ttl=60))
 
 
 async def _open_firewall(groups: list[int], _addresses: list[Address]) -> None:

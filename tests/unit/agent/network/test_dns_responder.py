@@ -4,6 +4,7 @@ import asyncio
 import struct
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import dns.message
 import dns.rcode
@@ -39,7 +40,11 @@ class _Server(asyncio.DatagramProtocol):
         found = ["9.9.9.9"] if kind == dns.rdatatype.A else [f"2600::{n:x}" for n in range(20)]
         if name.startswith("internal."):
             found += ["10.0.0.1", "127.0.0.1", "169.254.169.254"]
-        answer.answer.append(dns.rrset.from_text_list(name, 300, "IN", kind, found))
+        if name.startswith("alias."):
+            answer.answer.append(dns.rrset.from_text(name, 10, "IN", "CNAME", "example.net."))
+            name = "example.net."
+        if not (name.startswith("ipv4.") and kind == dns.rdatatype.AAAA):
+            answer.answer.append(dns.rrset.from_text_list(name, 300, "IN", kind, found))
         self._transport.sendto(answer.to_wire(), peer)
 
 
@@ -99,6 +104,24 @@ async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(sandbox: _
 async def test_lookups_have_a_rate_limit_which_cached_answers_do_not_use(sandbox: _Sandbox) -> None:
     codes = [await sandbox.query(f"{name}.example.org") for name in "abcda"]
     assert codes == [*[dns.rcode.NOERROR] * 3, dns.rcode.SERVFAIL, dns.rcode.NOERROR]
+
+
+async def test_one_name_without_ipv6_does_not_use_up_the_rate_limit(sandbox: _Sandbox) -> None:
+    for _ in range(3):
+        assert await sandbox.responder.resolve("ipv4.example.org")
+    assert await sandbox.query("other.example.org") == dns.rcode.NOERROR
+
+
+async def test_an_answer_expires_with_its_alias(sandbox: _Sandbox) -> None:
+    query = dns.message.make_query("alias.example.org", "A")
+    (answer,) = dns.message.from_wire(await sandbox.answer(query.to_wire())).answer
+    assert answer.ttl == 10
+
+
+def test_an_invalid_resolv_conf_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dns.asyncresolver.Resolver", Mock(side_effect=ValueError("no address")))
+    with pytest.raises(OSError, match="--dns-servers"):
+        make_resolver([])
 
 
 async def test_only_the_question_of_a_short_query_is_parsed(sandbox: _Sandbox) -> None:

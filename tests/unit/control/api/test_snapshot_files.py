@@ -1,5 +1,6 @@
 """A read of steps or their files follows the log to another replica."""
 
+import asyncio
 from typing import Any
 from unittest.mock import Mock
 
@@ -13,8 +14,8 @@ from prism_control.api.histories import HistoryServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.state.logs import ChangeLog
 from tests.rigs.leader import CALL, Leader
-from tests.rigs.state_builders import register
-from tests.unit.control.state.histories import first_log, start
+from tests.rigs.state_builders import create, register
+from tests.unit.control.state.histories import delete, first_log, start
 
 
 @pytest.fixture
@@ -66,3 +67,12 @@ async def test_a_list_of_steps_is_repeated_only_if_its_log_has_moved(leader: Lea
         await servicer.ListSteps(request, CALL)
     leader.agents["ReadSteps"] = answer
     assert [it.number for it in (await servicer.ListSteps(request, CALL)).steps] == [1]
+
+
+async def test_steps_are_listed_if_the_sandbox_is_deleted_during_its_start(leader: Leader) -> None:
+    leader.run(create("sb-2", history_ms=1000))
+    leader.place("sb-2")
+    leader.agents["ReadSteps"] = lambda *_: history_pb2.ListStepsResponse()
+    asyncio.get_running_loop().call_soon(delete, leader, "sb-2")
+    request = history_pb2.ListStepsRequest(sandbox="sb-2")
+    assert not (await HistoryServicer(leader.api).ListSteps(request, CALL)).steps
