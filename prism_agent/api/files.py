@@ -93,7 +93,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         async with opening as call, contextlib.AsyncExitStack() as stack:
             if (gate := self._sandboxes.histories.gate(request.sandbox)) is not None:
                 stack.callback(history.drop_call, key)
-                exposure = Exposure.NETWORK if gate.can_change_volumes else Exposure.NONE
+                # A step that has ended during the wait may get a part of this call's changes.
+                exposure = Exposure.OVERLAP if history.has_unread_files() else Exposure.NONE
+                exposure = Exposure.NETWORK if gate.can_change_volumes else exposure
                 await gate.begin(key, text, exposure)
             is_atomic = isinstance(request, sandbox_pb2.WriteFileRequest)
             with history.file_call(*step, call=key, is_atomic=is_atomic) as responses:

@@ -184,8 +184,8 @@ class Ledger:
 
     def _add_report(self, report: Report) -> None:
         if len(self._reports) > 1:
-            oldest, previous = self._reports
-            self._reports = (replace(previous, loss=previous.loss | oldest.loss),)
+            merged = reduce(or_, (it.loss for it in reversed(self._reports)))
+            self._reports = (replace(self._reports[-1], loss=merged),)
         self._reports = (*self._reports, report)
         self._unreported = Loss()
         self.version += 1

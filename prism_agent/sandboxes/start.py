@@ -151,12 +151,12 @@ class StartHandler:
                 at_end.callback(self._schedule_slot_release(record.sandbox_id).cancel)
             handle.has_unused_disk = False
             running = handle.running = await self._launch(handle, runtime, image, disk, mounted)
+        is_resumed = running.guest.memory is not None and running.guest.memory.is_resumed
+        if is_resumed and running.guest.execs is not None:
+            handle.execs.reload()
         if history is not None:
-            history.started(has_new_disk=has_new_disk)
+            history.started(has_new_disk=has_new_disk, is_resumed=is_resumed)
         if running.guest.execs is not None:
-            is_resumed = running.guest.memory is not None and running.guest.memory.is_resumed
-            if is_resumed:
-                handle.execs.reload()
             with tracing.span("connect to supervisor"):
                 await handle.execs.connect(running, time.time())
             await handle.connections.listen_again()

@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.gate.model import Exposure, key_of
+from prism_agent.gate import messages
+from prism_agent.gate.model import Call, Exposure, Loss, key_of
 from prism_agent.sandboxes.execs.exec import Exec, request_digest
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.history.gate import Gate, exposure_of
@@ -58,25 +59,35 @@ class GatedCommand:
         name = f"{start.request_id} {request_digest(start)}"
         exec_id = f"ex-{hashlib.blake2b(name.encode(), digest_size=10).hexdigest()}"
         async with gate.turn(key := key_of(exec_id)):
-            if self.execs.find(exec_id) is not None:
-                return await (await prepare()).start(start, exec_id)
-            if start.helper or start.restarts:
-                await (gate.admit() if start.helper else gate.admit(key, ignores_losses=True))
-                return await (await prepare()).start(start, exec_id)
-            text = await gate.recorder.name_call(_argv_of(start))
-            await gate.admit(key)
-            execs = await prepare()
-            exposure = _exposure_of(start)
-            if exposure is Exposure.NONE:
-                execs.owed_results.add(self)  # its step may keep only a part of the result
-                exposure = Exposure.NETWORK if gate.can_change_outside else exposure
             try:
-                await gate.begin(key, text, exposure, is_retry=bool(self._received.run))
-                await gate.recorder.wait_for_files()
-                return await execs.start(start, exec_id)
+                return await self._start(start, exec_id, prepare)
             finally:
-                if execs.find(exec_id) is None:
+                if self.execs.find(exec_id) is None:
                     gate.ledger.drop(key)
+
+    async def _start(
+        self, start: pb.ExecStart, exec_id: str, prepare: Callable[[], Awaitable[ExecManager]]
+    ) -> Exec:
+        gate = self._gate
+        key = key_of(exec_id)
+        if self.execs.find(exec_id) is not None:
+            return await (await prepare()).start(start, exec_id)
+        if start.helper or start.restarts:
+            await (gate.admit() if start.helper else gate.admit(key, ignores_losses=True))
+            return await (await prepare()).start(start, exec_id)
+        text = await gate.recorder.name_call(_argv_of(start))
+        await gate.admit(key)
+        if self._received.run and key not in gate.ledger.in_doubt and gate.can_change_outside:
+            # Its client knows of a first run, so a replica may have lost the last checkpoint.
+            await gate.fail(messages.describe(Loss(calls=(Call(key, text, Exposure.NETWORK),))))
+        execs = await prepare()
+        exposure = _exposure_of(start)
+        if exposure is Exposure.NONE:
+            execs.owed_results.add(self)  # its step may keep only a part of the result
+            exposure = Exposure.NETWORK if gate.can_change_outside else exposure
+        await gate.begin(key, text, exposure, is_retry=bool(self._received.run))
+        await gate.recorder.wait_for_files()
+        return await execs.start(start, exec_id)
 
     async def attach(self, start: pb.AttachStart) -> Exec:
         """Return a command of this node, or raise the error that says how its client goes on."""

@@ -372,6 +372,11 @@ class Gate:
         """Pass on that a call has ended without a step."""
         self.ledger.drop(key)
 
+    def launch_failed(self, key: int) -> None:
+        """Forget a command that has never run, unless its caller still tries to start it."""
+        if not self.turn(key).locked():
+            self.ledger.drop(key)
+
     def started(self, *, is_moved: bool) -> None:
         """Pass on that the sandbox has started; `is_moved`: on this node, without a recovery."""
         self.ledger.started()
@@ -379,7 +384,7 @@ class Gate:
             self.ledger.forget_recovery()
 
     def adopted(self, execs: Sequence[Exec]) -> None:
-        """Make the ledger's calls those that an earlier agent process has left."""
+        """Make the ledger's calls those of an earlier agent process, or of a resumed machine."""
         records = {
             key_of(it.record.exec_id): it.record
             for it in execs

@@ -66,6 +66,7 @@ from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
 from prism_contract.threads import join
 from prism_daemon_base.notifier import Notifier
+from prism_daemon_base.programs import MORE
 
 logger = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
@@ -115,11 +116,14 @@ class StepListener(Protocol):
     def call_dropped(self, key: int) -> None:
         """A call has ended without a step."""
 
+    def launch_failed(self, key: int) -> None:
+        """The supervisor has not started a command."""
+
     def started(self, *, is_moved: bool) -> None:
         """The sandbox has started. `is_moved`: first on this node, but without a recovery."""
 
     def adopted(self, execs: Sequence[Exec]) -> None:
-        """These execs of an earlier agent process are about to get their steps."""
+        """These are the execs of an earlier agent process, or of a resumed machine."""
 
 
 class Recorder:
@@ -149,6 +153,8 @@ class Recorder:
         self._appender.run = self.run if self.is_restorable else 0
         #: In a restorable sandbox: the monotonic time when the last command with a result ended.
         self._command_ended_s = 0.0
+        #: Whether the last start has resumed saved programs.
+        self._is_resumed = False
         #: Whether the last step is an end.
         self.has_ended = True
         if handle.record.boot_id:
@@ -392,6 +398,8 @@ class Recorder:
     def exec_dropped(self, exec_: Exec) -> None:
         """Forget an exec that has never run."""
         self._running.end(exec_, pb.Step())
+        if self.listener is not None:
+            self.listener.launch_failed(key_of(exec_.record.exec_id))
 
     def adopt(self, execs: Sequence[Exec]) -> None:
         """Record the steps that an earlier agent process has numbered, but not stored.
@@ -515,10 +523,17 @@ class Recorder:
         await self.wait_until_stored()
         return step
 
-    def started(self, *, has_new_disk: bool) -> None:
-        """Record the start of the sandbox as a step, before any command runs."""
+    def started(self, *, has_new_disk: bool, is_resumed: bool = False) -> None:
+        """Record the start of the sandbox as a step, before any command runs.
+
+        Args:
+            has_new_disk: Whether this is the first start on its disk.
+            is_resumed: Whether it is a saved machine, whose programs go on.
+        """
+        self._is_resumed = is_resumed
         # This loads the execs, so that `adopt` records earlier steps first.
-        for each in self.handle.execs.listed(with_helpers=False):
+        execs = self.handle.execs.listed(with_helpers=False)
+        for each in execs:
             if each.record.interrupted or each.lost:  # the sandbox has stayed on this node
                 self.drop_call(key_of(each.record.exec_id))
         record = self.handle.record
@@ -529,6 +544,8 @@ class Recorder:
         if self.listener is not None:
             is_moved = self._head is None and recovery is not None and not is_recovery
             self.listener.started(is_moved=is_moved)
+            if is_resumed:
+                self.listener.adopted([it for it in execs if not it.record.settled])
         if self._head is None:
             self._head = Head(began_s=time.time())
             record_file_calls(self._directory, [])
@@ -737,17 +754,24 @@ class Recorder:
 
     async def _find_programs(self) -> None:
         appender = self._appender
-        if appender.has_start_command and (running := self.handle.running) is not None:
-            argv = main_argv(self.handle.spec, running.config)
+        if appender.has_start_command and (argv := self._start_command()):
             appender.has_start_command = not only_keeps_alive(argv)
         if self._unread[-1].step.kind == pb.STEP_KIND_START:
-            appender.programs = Programs()
+            # A resumed machine cannot list its programs yet, so a recovery must assume some.
+            appender.programs = Programs(orphans=[[MORE]] if self._is_resumed else ())
             appender.memory_files = []
             return
         ended_s = self._command_ended_s
         runtimes = self._node.state.runtimes
         appender.programs = await find_programs(self.handle)
         appender.memory_files = await find_memory_files(self.handle, runtimes, ended_s)
+
+    def _start_command(self) -> list[str]:
+        """Return the start command, also after the sandbox has ended; empty if it is unknown."""
+        if (running := self.handle.running) is not None:
+            return main_argv(self.handle.spec, running.config)
+        main = self.handle.execs.find(MAIN_ID)
+        return [] if main is None else main.record.argv
 
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk

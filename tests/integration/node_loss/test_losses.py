@@ -282,6 +282,7 @@ async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
 ) -> None:
     async with run_lab(tmp_path, slack) as lab:
         plain = await lab.create()
+        waiting = await lab.create(start_command=["sleep", "infinity"])
         with_server = await lab.create()
         with_cache = await lab.create()
         await with_server.exec("sleep 600 >/dev/null 2>&1 &")
@@ -289,6 +290,7 @@ async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
         await lab.strike("restart")
         await lab.strike("drain")
         await plain.exec("true")
+        await waiting.exec("true")
         await fails(with_server, with_server.exec("true"), "`sleep 600`")
         await fails(with_cache, with_cache.exec("true"), "are gone: `/dev/shm/cache`")
 

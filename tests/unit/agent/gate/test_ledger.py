@@ -12,6 +12,7 @@ from prism_agent.gate.model import (
     Finished,
     Loss,
     Refusal,
+    Report,
     Role,
 )
 
@@ -97,3 +98,11 @@ def test_a_command_that_runs_alone_costs_no_checkpoint() -> None:
         ledger.output(key)
     assert ledger.version == 0
     assert not ledger.calls
+
+
+def test_a_forged_checkpoint_with_many_reports_blocks_no_call() -> None:
+    ledger = Ledger(
+        Checkpoint(unreported=_SERVER, reports=(Report(_SERVER, 1, 0, False),) * 3), 2, 0
+    )
+    assert ledger.admit(Attempt(), 0)
+    assert ledger.admit(Attempt(), 0) is None

@@ -1,0 +1,89 @@
+"""How handlers call the gate, in races that a real cluster cannot be brought into."""
+
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_agent.api.files import FileService
+from prism_agent.gate.model import Exposure, key_of
+from prism_agent.sandboxes.history import gate as gate_module
+from prism_agent.sandboxes.history.commands import GatedCommand
+from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.recorder import Recorder
+from prism_contract.errors import SandboxRestoredError
+
+
+@pytest.fixture
+def recorder() -> MagicMock:
+    """The recorder of a sandbox after its first recovery."""
+    recorder = MagicMock(Recorder, log=None, run=2, next_number=1, is_abandoned=False)
+    recorder.last_copied_change = 0
+    recorder.name_call.return_value = "text"
+    recorder.handle = handle = MagicMock(spec=None)
+    handle.spec = pb.SandboxSpec()
+    handle.connections.listeners = {}
+    handle.record.wanted = Mock(sandbox_id="sb", recovery=Mock(calls=b"", count=1, cause=""))
+    handle.record.wanted.name = "box"
+    handle.execs.find.return_value = None
+    return recorder
+
+
+@pytest.fixture
+def gate(tmp_path: Path, recorder: MagicMock, monkeypatch: pytest.MonkeyPatch) -> Gate:
+    monkeypatch.setattr(gate_module, "append_checkpoint", Mock(return_value=0))
+    return Gate(Mock(journal=Mock(directory=lambda _: tmp_path), fence=AsyncMock()), recorder)
+
+
+@pytest.mark.parametrize("is_unread", [False, True])
+async def test_a_file_call_is_logged_if_an_earlier_step_may_get_its_changes(
+    gate: Gate, recorder: MagicMock, *, is_unread: bool
+) -> None:
+    logged = []
+
+    async def move(*_: str) -> pb.FileInfo:
+        logged.extend(it.exposure for it in gate.ledger.checkpoint().running)
+        return pb.FileInfo()
+
+    recorder.has_unread_files.return_value = is_unread  # another call has ended during the wait
+    sandboxes = MagicMock(histories=Mock(gate=lambda _: gate, find=lambda _: recorder))
+    sandboxes.open_files.return_value.__aenter__.return_value.move = move
+    service = FileService(sandboxes)  # type: ignore[abstract]  # one call
+    await service.MoveFile(pb.MoveFileRequest(), Mock(time_remaining=lambda: None))
+    assert logged == [Exposure.OVERLAP] * is_unread
+
+
+async def test_a_command_with_a_network_does_not_run_again_if_its_checkpoint_is_lost(
+    gate: Gate, recorder: MagicMock
+) -> None:
+    recorder.handle.spec.network.private.name = "net"
+    command = GatedCommand(gate, pb.ReceivedOutput(run=1))
+    execs = Mock(start=AsyncMock())
+    with pytest.raises(SandboxRestoredError, match="over the network"):
+        await command.start(pb.ExecStart(argv=["curl"]), AsyncMock(return_value=execs))
+    execs.start.assert_not_called()
+
+
+async def test_a_command_that_never_starts_is_forgotten_without_its_caller(gate: Gate) -> None:
+    gate.ledger.begin(7, "", Exposure.NONE, is_retry=False)
+    async with gate.turn(7):  # its caller sends it to the supervisor again
+        gate.launch_failed(7)
+    assert gate.ledger.running == [7]
+    gate.launch_failed(7)
+    assert not gate.ledger.running
+
+
+def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) -> None:
+    wanted = Mock(next_step=0, recovery=None, project="red", stream=None)
+    record = Mock(wanted=wanted, sandbox_id="sb", next_step=0, boot_id="", restored_epoch=0)
+    handle = Mock(record=record, end_reason=None)
+    handle.spec = pb.SandboxSpec(on_node_loss=pb.ON_NODE_LOSS_RESTORE)
+    server = Mock(exec_id="server", step=0, detached=True)
+    server.settled = server.interrupted = server.helper = server.restarts = server.terminal = False
+    handle.execs.listed.return_value = [Mock(record=server, lost=False)]
+    state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
+    recorder = Recorder(Mock(state=state), handle)
+    recorder.listener = gate = Gate(state, recorder)
+    recorder.started(has_new_disk=False, is_resumed=True)
+    assert [it.key for it in gate.ledger.checkpoint().running] == [key_of("server")]
