@@ -23,7 +23,7 @@ from prism_agent.linux.process import open_pidfd
 #: The kernel's default for a new cgroup.
 CPU_PERIOD_US: Final = 100_000
 #: Processes in a sandbox's cgroup that do not count towards its limit: the supervisor, and the
-#: launcher that starts it.
+#: launcher that starts it or later the supervisor's second thread.
 OVERHEAD_PROCESSES: Final = 2
 #: Processes that a sandbox can have in addition to its limit. A fork bomb cannot use them, because
 #: each exec has the limit also as its RLIMIT_NPROC (supervisor/src/limits.c). So the owner can

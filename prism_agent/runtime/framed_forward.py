@@ -126,7 +126,7 @@ class FramedForward(PortForward):
     async def _read(self, reader: asyncio.StreamReader) -> bytes:
         """Return the data of the next frame. An empty frame is the sandbox's EOF."""
         (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-        if length > protocol.FRAME_BYTES_MAX:
+        if length > protocol.FRAME_BYTES_MAX:  # the supervisor reports a reset in this way
             raise EOFError
         return await reader.readexactly(length)
 

@@ -1,8 +1,9 @@
 """Pauses sandboxes by freezing their processes, and resumes them."""
 
+import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.execs.context import RunningSandbox
@@ -68,15 +69,17 @@ class PauseHandler:
         async with handle.guest_lock:
             if not self._has_phase(handle, Phase.RESUMING) or handle.running is None:
                 return
-            # Send the lease before the thaw. Otherwise the sandbox would run without a lease if
-            # this process were killed in between.
-            self._leases.extend(handle)
-            handle.execs.link.add_pause(paused_s)
-            failure = await _error_of(handle.running.guest.thaw())
-            if failure is not None:
-                state.perform(state.reconciler.resume_failed(record.sandbox_id, failure))
-                return
-            await self._connect(handle)
+            guest = handle.running.guest
+            async with self._connecting(handle):
+                # Send the lease before the thaw. Otherwise the sandbox would run without a lease if
+                # this process were killed in between.
+                self._leases.extend(handle)
+                handle.execs.link.add_pause(paused_s)
+                failure = await _error_of(guest.thaw())
+                if failure is not None:
+                    state.perform(state.reconciler.resume_failed(record.sandbox_id, failure))
+                    return
+                await self._connect(handle)
             await handle.connections.listen_again()
             handle.execs.activity.touch()
             state.perform(state.reconciler.resumed(record.sandbox_id))
@@ -86,12 +89,30 @@ class PauseHandler:
         sandbox = self._state.reconciler.sandboxes.get(handle.record.sandbox_id)
         return sandbox is not None and sandbox.phase is phase
 
-    async def _connect(self, handle: SandboxHandle) -> None:
+    @contextlib.asynccontextmanager
+    async def _connecting(self, handle: SandboxHandle) -> AsyncIterator[None]:
+        """Let the block send requests to a frozen supervisor, which reads them at its thaw."""
+        if handle.execs.link.can_send:
+            yield
+            return
+        opened = asyncio.Event()
+        task = asyncio.get_running_loop().create_task(self._connect(handle, opened.set))
+        task.add_done_callback(lambda _: opened.set())
+        try:
+            await opened.wait()
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait((task,))
+
+    async def _connect(
+        self, handle: SandboxHandle, on_open: Callable[[], None] = lambda: None
+    ) -> None:
         """Connect to the supervisor of a sandbox that was frozen when the agent adopted it."""
         if handle.running is not None and not handle.execs.link.connected:
             # If this fails, `SandboxMonitor` tries again or detects that the sandbox has ended.
             with contextlib.suppress(OSError, SandboxGoneError):
-                await handle.execs.connect(handle.running, time.time())
+                await handle.execs.connect(handle.running, time.time(), on_open)
 
     async def thaw(self, handle: SandboxHandle, running: RunningSandbox) -> None:
         """Thaw a sandbox that is being stopped, so that its processes can handle SIGTERM.

@@ -35,6 +35,12 @@ class SupervisorLink:
         """Whether execs can be started."""
         return self.client is not None
 
+    @property
+    def can_send(self) -> bool:
+        """Whether `send` reaches the supervisor, which may not have answered yet."""
+        client = self.client or self._pending
+        return client is not None and client.connected
+
     def begin_connect(self, client: SupervisorClient) -> None:
         """Use this client from now on, but not yet to start execs."""
         self._pending = client

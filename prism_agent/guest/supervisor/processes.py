@@ -122,3 +122,11 @@ def kill_programs(supervisor: Process) -> None:
         os.close(namespace)
     if result.returncode != 0:
         raise OSError(errno.EIO, result.stderr.decode("utf-8", "replace").strip())
+
+
+def count_threads(pid: int) -> int:
+    """Count a supervisor's threads, which its cgroup counts as processes; 1 if it has ended."""
+    try:
+        return max(1, os.stat(f"/proc/{pid}/task").st_nlink - 2)  # without `.` and `..`
+    except OSError:
+        return 1

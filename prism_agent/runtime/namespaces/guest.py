@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from prism_agent.guest.supervisor.client import SupervisorClient
-from prism_agent.guest.supervisor.processes import kill_programs
+from prism_agent.guest.supervisor.processes import count_threads, kill_programs
 from prism_agent.linux.process import Process
 from prism_agent.linux.process_times import ProcessTimes
 from prism_agent.linux.user_namespace import FIRST_ID
@@ -32,7 +32,7 @@ class NamespaceGuest(ProcessGuest):
         cgroups = self._location.cgroups
         if cgroups is None or self._has_volumes:
             return True
-        return cgroups.usage(self._location.cgroup).processes != 1
+        return cgroups.usage(self._location.cgroup).processes != count_threads(self._process.pid)
 
     @property
     def cpu_footprint(self) -> CpuFootprint:

@@ -23,7 +23,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.errors import StartError
 from prism_agent.guest.supervisor import output_store
-from prism_agent.guest.supervisor.processes import find_supervisors, kill_supervisor
+from prism_agent.guest.supervisor.processes import count_threads, find_supervisors, kill_supervisor
 from prism_agent.linux import ioctls, seccomp
 from prism_agent.linux.cgroups import Cgroups, read_text
 from prism_agent.linux.devices.cdi import Edits
@@ -371,7 +371,9 @@ class NamespaceRuntime(CgroupRuntime):
         if self._cgroups is None or not RuntimeState(record).cgroup:
             return Usage(disk_bytes=disk_bytes, open_files_max=open_files)
         usage = self._cgroups.usage(RuntimeState(record).cgroup)
-        helpers = 2 if record.device == DEVICE else 1  # the supervisor, and the relay of a network
+        helpers = 1 if process is None else count_threads(process.pid)
+        if record.device == DEVICE:
+            helpers += 1  # the relay of a network
         return Usage(
             is_counted=True,
             memory_bytes=usage.memory_bytes,

@@ -6,6 +6,8 @@ output. If its request has set `kill_on_disconnect`, an exec without clients is 
 
 A client that lost its connection has a grace period to attach again before either happens. With
 `skip_unread_output`, the exec also continues when its client has stopped reading.
+
+Background processes of an exec that has ended wait in the same way, until its own output was read.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ from typing import Final
 from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.link import SupervisorLink
-from prism_agent.guest.supervisor.protocol import Message, Request
+from prism_agent.guest.supervisor.protocol import Message, Request, State
 from prism_agent.runtime.guest import ExecChannel
 from prism_agent.sandboxes.execs.cpu import CpuWatcher
 from prism_agent.sandboxes.execs.exec import Exec
@@ -203,9 +205,13 @@ class ExecControl(NextChange):
 
     def remove_reader(self, exec_: Exec, token: object) -> None:
         """Remove a client. If it was the last client, start the overwrite and kill timers."""
-        exec_.readers.pop(token, None)
+        offset = exec_.readers.pop(token, -1)
+        header = exec_.header
+        has_read_all = header and header.state is State.DRAINED and offset >= header.drained_head
         if exec_.readers:
             self._update_window(exec_)
+        elif has_read_all and exec_.may_wait_for_clients:
+            self._set_window(exec_, protocol.OVERWRITE)  # for its background processes
         self._start_timers(exec_)
 
     def _restore_window(self, exec_: Exec) -> None:

@@ -193,9 +193,9 @@ class Exec(NextChange):
 
     @property
     def may_wait_for_clients(self) -> bool:
-        """Whether the exec runs, or has ended with output that is not yet in its ring."""
-        is_draining = self.header is not None and self.header.state is State.EXITED
-        return self.running or (is_draining and not self.removed_by_supervisor)
+        """Whether the exec runs, or has ended and its pipes may still have output."""
+        has_ended = self.header is not None and self.header.state >= State.EXITED
+        return self.running or (has_ended and not self.removed_by_supervisor)
 
     @property
     def pid(self) -> int:

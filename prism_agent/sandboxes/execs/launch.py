@@ -55,6 +55,8 @@ def launch(
     flags = _flags(record, start)
     if start.inline_result and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
         flags |= protocol.EXEC_QUIET
+    if client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_KEEP_WINDOW]:
+        flags |= protocol.EXEC_KEEP_WINDOW
     request = Message(Request.EXEC, record.number, round(record.timeout_s * 1e9), flags)
     closing: list[int] = []
     try:

@@ -111,7 +111,12 @@ class ExecTracker(ExecControl):
 
     # ── connecting, and the end of the sandbox ──
 
-    async def connect(self, running: RunningSandbox, since_s: float | None) -> None:
+    async def connect(
+        self,
+        running: RunningSandbox,
+        since_s: float | None,
+        on_open: Callable[[], None] = lambda: None,
+    ) -> None:
         """Connect to the sandbox's supervisor, and adopt the execs that it reports.
 
         Args:
@@ -119,6 +124,7 @@ class ExecTracker(ExecControl):
             since_s: Wall clock time of the last use, for the idle timeout. None for a reconnect,
                 which does not count as use, because a compromised guest kernel can break the
                 connection at any time.
+            on_open: Called when `link` can send on a new connection, before the supervisor answers.
 
         Raises:
             SandboxGoneError: The supervisor does not answer.
@@ -138,7 +144,7 @@ class ExecTracker(ExecControl):
             if self.link.client is not None:
                 return
             try:
-                await self._connect(channel)
+                await self._connect(channel, on_open)
             except BaseException:
                 # The task that monitors the sandbox tries again, or finds out that it has ended.
                 self.link.close()
@@ -153,7 +159,7 @@ class ExecTracker(ExecControl):
         self._table.removals = earlier.removals
         self.stop_reason = ""
 
-    async def _connect(self, channel: ExecChannel) -> None:
+    async def _connect(self, channel: ExecChannel, on_open: Callable[[], None]) -> None:
         self.directory.mkdir(mode=0o700, exist_ok=True)
         self._ring_store.detect_location()
         self._reported.clear()
@@ -162,13 +168,20 @@ class ExecTracker(ExecControl):
             client.follow(self._last_client)
         self._last_client = client
         self.link.begin_connect(client)
-        await self._wait_for_reports(client, channel.socket)
+        await self._wait_for_reports(client, channel.socket, on_open)
         # This does not await, so no exec is started before the existing ones are adopted.
         self._complete_connect(client, channel)
 
-    async def _wait_for_reports(self, client: SupervisorClient, control_socket: Path) -> None:
+    async def _wait_for_reports(
+        self, client: SupervisorClient, control_socket: Path, on_open: Callable[[], None]
+    ) -> None:
         """Connect, and wait until the supervisor has reported all its execs."""
-        hello = await client.connect(control_socket, self._send_lease)
+
+        def opened() -> None:
+            self._send_lease()
+            on_open()
+
+        hello = await client.connect(control_socket, opened)
         try:
             async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
                 while client.connected and len(self._reported) < hello.b:

@@ -108,8 +108,8 @@ static void read_at_agent(size_t size)
             if (header_bytes < sizeof frame)
                 continue;
             header_bytes = 0;
-            frame_left = frame;
-            if (frame > FRAME_BYTES_MAX)
+            frame_left = frame == UINT32_MAX ? 0 : frame; /* the port has failed */
+            if (frame_left > FRAME_BYTES_MAX)
                 abort();
         }
 }

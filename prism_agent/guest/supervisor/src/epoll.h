@@ -16,7 +16,6 @@ enum source {
     SOURCE_OUTPUT, /* index: 2 * exec + stream */
     SOURCE_INPUT,  /* index: exec */
     SOURCE_FORWARD,  /* index: 2 * forward + endpoint */
-    SOURCE_SYSTEM_FILES,
     SOURCE_CALLS,
     /* These are used only for virtual machines. */
     SOURCE_CHANNEL,

@@ -17,6 +17,10 @@
 #define FORWARDS_MAX 256
 #define BACKLOG 256
 #define BUFFER_BYTES (16 * 1024)
+/* The length of a frame that aborts the connection. Any length above FRAME_BYTES_MAX does. */
+#define FRAME_ABORT UINT32_MAX
+/* Time for the agent to read the last frame of a port that has failed. */
+#define LINGER_NS 1000000000
 
 /* One socket of a forward, and data that was read from it and not yet written to the other one. */
 struct endpoint {
@@ -32,6 +36,10 @@ enum { AGENT = 0, PORT = 1 };
 static struct forward {
     bool used, connecting;
     bool watch_failed; /* epoll failed for a socket: close the forward after the current event */
+    /* The port takes no more data. The agent's data is discarded, because a failed write would make
+     * the agent lose the frames that it has not read yet. */
+    bool port_failed;
+    uint64_t linger_end_ns; /* data of the agent after this time closes the forward; 0: not set */
     /* The target address of a connection from another sandbox; 0 if the connection comes from the
      * agent. */
     uint32_t peer_address;
@@ -222,19 +230,19 @@ static bool flush(struct endpoint *from, const struct endpoint *to)
     return true;
 }
 
-/* Read from the port, and put the data into a frame. Returns false if the connection was
- * aborted. */
-static bool read_port(struct endpoint *port)
+/* Read from the port, and put the data, its end or its failure into a frame. */
+static void read_port(struct forward *forward, struct endpoint *port)
 {
     struct frame_header frame;
     ssize_t got = read(port->fd, port->bytes + sizeof frame, sizeof port->bytes - sizeof frame);
-    if (got < 0)
-        return errno == EAGAIN || errno == EINTR;
-    frame.bytes = (uint32_t)got;
+    if (got < 0 && (errno == EAGAIN || errno == EINTR))
+        return;
+    /* After a write has taken the error, a reset looks like the normal end of the data. */
+    forward->port_failed |= got < 0;
+    port->finished = got <= 0;
+    frame.bytes = got > 0 ? (uint32_t)got : forward->port_failed ? FRAME_ABORT : 0;
     memcpy(port->bytes, &frame, sizeof frame);
-    port->end = sizeof frame + frame.bytes;
-    port->finished = frame.bytes == 0;
-    return true;
+    port->end = sizeof frame + (got > 0 ? (size_t)got : 0);
 }
 
 /* Read the length or the data of a frame from the agent. Returns false if the connection was
@@ -277,6 +285,22 @@ static bool agent_has_all(const struct endpoint *port)
     return port->finished && port->begin == port->end;
 }
 
+/* Write the agent's buffered data to the port, or discard it. Returns false if the forward must be
+ * closed. */
+static bool write_port(struct forward *forward)
+{
+    struct endpoint *agent = &forward->endpoints[AGENT], *port = &forward->endpoints[PORT];
+    forward->port_failed = forward->port_failed || !flush(agent, port);
+    if (!forward->port_failed || agent->begin == agent->end)
+        return true;
+    agent->begin = agent->end = 0;
+    if (!agent_has_all(port))
+        return true;
+    if (!forward->linger_end_ns)
+        forward->linger_end_ns = now_ns(CLOCK_MONOTONIC) + LINGER_NS;
+    return now_ns(CLOCK_MONOTONIC) < forward->linger_end_ns;
+}
+
 /* Watch each socket for the events that it needs next, or close the forward if both sides have
  * finished. */
 static void update_watches(struct forward *forward)
@@ -303,14 +327,16 @@ void handle_forward_event(uint32_t index, uint32_t events)
         close_if_unwatched(forward);
         return;
     }
-    bool ok = flush(agent, port) && flush(port, agent);
+    bool ok = write_port(forward) && flush(port, agent);
     if (index % 2 == AGENT && events & (EPOLLRDHUP | EPOLLHUP) && agent->begin < agent->end &&
         !agent_has_all(port))
         ok = false;
     if (ok && index % 2 == AGENT && agent->begin == agent->end)
-        ok = read_agent(forward, agent) && flush(agent, port);
-    if (ok && index % 2 == PORT && port->begin == port->end && !port->finished)
-        ok = read_port(port) && flush(port, agent);
+        ok = read_agent(forward, agent) && write_port(forward);
+    if (ok && index % 2 == PORT && port->begin == port->end && !port->finished) {
+        read_port(forward, port);
+        ok = flush(port, agent);
+    }
     if (ok)
         update_watches(forward);
     else
@@ -353,7 +379,8 @@ static struct forward *begin_forward(int fd, int64_t port, uint32_t peer_address
     forward->used = forward->connecting = true;
     forward->peer_address = peer_address;
     forward->next_address = 0;
-    forward->watch_failed = false;
+    forward->watch_failed = forward->port_failed = false;
+    forward->linger_end_ns = 0;
     forward->family = AF_INET;
     forward->port = (uint16_t)port;
     forward->mode = mode_of(port);

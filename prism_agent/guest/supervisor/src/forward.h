@@ -8,7 +8,9 @@
  * be connected to. Then both sides send frames: a length of 4 bytes, and that many bytes of data.
  * Length 0 means that this side sends no more data. If a socket is closed without such a frame, the
  * connection was aborted, and the other socket is reset too: the peer must not mistake partial data
- * for complete data.
+ * for complete data. A length above FRAME_BYTES_MAX aborts the connection too. The supervisor sends one
+ * after the last data of a port that has failed, such as the response of a program that closes its
+ * socket without reading the request.
  *
  * With FORWARD_LISTEN, the supervisor listens on the port until the agent closes its socket, and sends
  * only the status. With FORWARD_ACCEPT, it takes the next connection of that listener instead of

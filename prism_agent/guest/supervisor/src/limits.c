@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 
 #include "view/cgroup_view.h"
+#include "view/file_thread.h"
 #include "state.h"
 
 /* The soft limit of open files with which programs start, if the hard limit is higher. Programs can
@@ -29,7 +30,7 @@ static int niceness;
  * bomb, only the cgroup limits the exec, so that the owner can investigate and clean up. */
 static rlim_t find_processes_max(void)
 {
-    int64_t max = read_pids("max"), current = read_pids("current");
+    int64_t max = read_pids("max"), current = read_pids("current") - has_file_thread;
     int64_t own = max - OVERHEAD_PROCESSES - RESERVED_PROCESSES;
     int64_t free_min = own / 2 < FREE_PROCESSES_MIN ? own / 2 : FREE_PROCESSES_MIN;
     if (own <= 0 || current < 0)

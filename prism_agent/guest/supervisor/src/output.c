@@ -173,7 +173,8 @@ void check_drained(struct exec *exec)
     exec->header.drained_head = exec->header.head;
     /* Background processes may still write. That output is kept for the logs; no client waits for
      * it. */
-    exec->window = -1;
+    if (!exec->keeps_window)
+        exec->window = WINDOW_OVERWRITE;
     /* A full window may have paused the pipes, before their end was read. */
     set_output_watched(exec, 0, true);
     set_output_watched(exec, 1, true);

@@ -23,8 +23,8 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. 5: EXEC_LIST. */
-#define PRISM_VERSION 5
+/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. 5: EXEC_LIST. 6: EXEC_KEEP_WINDOW. */
+#define PRISM_VERSION 6
 /* The oldest version that this release speaks. To raise it stops the sandboxes that are older. */
 #define PRISM_VERSION_MIN 1
 
@@ -120,6 +120,10 @@ enum exec_flag {
      * or a kind of System V IPC. Exit status 0 means that the list is complete. With an argument,
      * write the first names in that directory instead, each with a NUL. Since version 5. */
     EXEC_LIST = 4096,
+    /* The window also holds back background processes after the exec has ended, so that they do not
+     * overwrite its unread output. WINDOW_OVERWRITE then ends that for good, and so does the HELLO of
+     * an older agent. Since version 6. */
+    EXEC_KEEP_WINDOW = 8192,
 };
 /* Where the flags hold the size of a terminal, in 16 bits each. */
 #define EXEC_ROWS_SHIFT 16

@@ -310,6 +310,7 @@ int start_exec(const struct message *request, int *fds, int fd_count)
     exec->header.magic = PRISM_MAGIC;
     exec->header.capacity = (uint64_t)status.st_size - RING_HEADER_BYTES;
     exec->window = request->b & EXEC_OVERWRITE ? WINDOW_OVERWRITE : (int64_t)exec->header.capacity;
+    exec->keeps_window = request->b & EXEC_KEEP_WINDOW;
     exec->ring = fds[1];
     fds[1] = -1;
     error = start_process(exec, with_stdin && !terminal ? fds[2] : -1, request->b, argc);

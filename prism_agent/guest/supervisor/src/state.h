@@ -39,6 +39,7 @@ struct exec {
     struct ring_header header;
     uint64_t allocated;   /* bytes of the ring that have space on disk */
     int64_t window;       /* output may be written up to this offset; -1: overwrite the oldest */
+    bool keeps_window;    /* see EXEC_KEEP_WINDOW */
     int64_t wait_offset;  /* send an UPDATE when there is output after it; -1: not requested */
     bool update_due;      /* an UPDATE must be sent */
     bool disk_full;       /* writing to the ring failed; retried after RETRY_NS */

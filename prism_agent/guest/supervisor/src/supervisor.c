@@ -64,7 +64,8 @@
 #include "start.h"
 #include "state.h"
 #include "view/cgroup_view.h"
-#include "view/file_server.h"
+#include "view/descriptors.h"
+#include "view/file_thread.h"
 #include "vm/boot.h"
 #include "vm/bridge.h"
 #include "vm/guest.h"
@@ -90,12 +91,16 @@ static void handle_requests(void)
 }
 
 /* Return whether the timeout of an exec has expired. After a pause of the sandbox, a pending
- * request may extend the timeout. */
+ * request may extend the timeout. It comes on a new connection if the agent has restarted. */
 static bool is_overdue(const struct exec *exec)
 {
     if (!exec->deadline_ns || exec->deadline_ns > now_ns(CLOCK_MONOTONIC))
         return false;
     handle_requests();
+    if (!in_machine) {
+        accept_connection(listen_fd);
+        handle_requests();
+    }
     return exec->deadline_ns && exec->deadline_ns <= now_ns(CLOCK_MONOTONIC);
 }
 
@@ -196,8 +201,6 @@ static void serve(void)
                 copy_input(&execs[index]);
             else if (source == SOURCE_FORWARD)
                 handle_forward_event(index, events[i].events);
-            else if (source == SOURCE_SYSTEM_FILES && serve_system_files(0) != 0)
-                unwatch(SYSTEM_FILES_FD);
             else if (source == SOURCE_CALLS)
                 answer_call(CALLS_FD);
             else if (source == SOURCE_STREAM)
@@ -215,15 +218,16 @@ static void serve(void)
     }
 }
 
-/* Serve the system files and the intercepted system calls, if the launcher has set them up. */
-static void serve_programs(void)
+/* Serve the system files and the intercepted system calls, if the launcher has set them up.
+ * False if that fails. */
+static bool serve_programs(void)
 {
     static const int inherited[] = {SYSTEM_FILES_FD, CPUINFO_FD, MEMINFO_FD, CALLS_FD};
     for (size_t i = 0; i < sizeof inherited / sizeof *inherited; i++)
         fcntl(inherited[i], F_SETFD, FD_CLOEXEC);
-    /* These fail if there is no such descriptor. */
-    watch(SYSTEM_FILES_FD, SOURCE_SYSTEM_FILES, 0, EPOLLIN);
+    /* This fails if there is no such descriptor. */
     sees_new_groups = watch(CALLS_FD, SOURCE_CALLS, 0, EPOLLIN);
+    return start_file_thread();
 }
 
 /* Protect this process, and create its epoll set with its signals. False if that fails. */
@@ -281,7 +285,8 @@ static int supervise(int argc, char **argv)
     for (int fd = 3; fd < LAUNCH_FIRST_FD + LAUNCH_FDS_MAX; fd++)
         if (fd != listen_fd && fd != signal_fd && fd != epoll_fd)
             close(fd);
-    serve_programs();
+    if (!serve_programs())
+        return 5;
     open_oom_kills();
     if (!open_null() || !watch(listen_fd, SOURCE_LISTENER, 0, EPOLLIN))
         return 5;

@@ -201,6 +201,59 @@ async def test_programs_see_the_memory_cpus_and_uptime_of_their_sandbox(
     assert found[:5] == ["512", cpus, f"{cpus} {cpus}", cpus, cpus]
 
 
+@needs.capabilities(Capability.SHOWS_LIMITS)
+async def test_sendfile_from_files_that_describe_the_sandbox_works_or_is_refused(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    """BusyBox's `cat` does the same. The call holds the lock of stdout, a pipe with unread data."""
+    needs.fuse.check()
+    program = """
+import errno, os, sys
+for flags in (0, os.O_DIRECT) * 100:
+    file = os.open("/proc/meminfo", os.O_RDONLY | flags)
+    os.write(1, b"-")
+    try:
+        while os.sendfile(1, file, None, 65536):
+            pass
+    except OSError as error:
+        assert error.errno == errno.EINVAL
+        os.write(1, os.read(file, 65536))
+    os.close(file)
+for path in ("/proc/cpuinfo", "/proc/stat"):
+    assert os.stat(path).st_size >= len(open(path).read())
+"""
+    result = await agent.python(await begin(control_plane), program, timeout_s=20)
+    assert result.stderr == b""
+    assert result.stdout.count(b"-MemTotal:") == 200
+    assert b"\0" not in result.stdout
+
+
+@needs.capabilities(Capability.SHOWS_LIMITS)
+async def test_programs_cannot_limit_or_signal_any_thread_of_the_supervisor(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    program = """
+import os, resource
+for thread in map(int, os.listdir("/proc/1/task")):
+    for number in (9, 19, 32, 33):
+        os.kill(thread, number)
+    for change in (
+        lambda: resource.prlimit(thread, resource.RLIMIT_NOFILE, (0, 0)),
+        lambda: os.setpriority(os.PRIO_PROCESS, thread, 19),
+        lambda: os.sched_setscheduler(thread, os.SCHED_IDLE, os.sched_param(0)),
+    ):
+        try:
+            change()
+            print("changed", thread)
+        except PermissionError:
+            pass
+print(*(line for line in open("/proc/1/status") if line.startswith("SigCgt")), end="")
+print(open("/proc/meminfo").read(8))
+"""
+    result = await agent.python(await begin(control_plane), program)
+    assert result.stdout == b"SigCgt:\t0000000000000000\nMemTotal\n"
+
+
 @one_runtime
 async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
     agent: AgentProcess, control_plane: FakeControlPlane

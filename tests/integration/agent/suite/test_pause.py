@@ -110,6 +110,29 @@ async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     assert (await endless.result()).exit.reason in TIMEOUT_REASONS
 
 
+async def test_pause_does_not_use_up_time_limits_if_the_agent_restarts_meanwhile(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str, slack: int
+) -> None:
+    timeout_s = 5.0 * slack
+    began_s = time.monotonic()
+    script = "echo up; until [ -e go ]; do sleep 0.01; done"
+    call = agent.start_exec(sandbox, ["sh", "-c", script], timeout_s=timeout_s)
+    so_far = await call.read_until(b"up\n")
+    await pause(control_plane, sandbox)
+    paused_s = time.monotonic()
+    if paused_s - began_s > timeout_s / 2:
+        raise ExpiredWaitError("the command has used up too much of its time before the pause")
+    await kill_and_restart(agent, control_plane)
+    await asyncio.sleep(paused_s + timeout_s - time.monotonic())
+    resumed_s = time.monotonic()
+    await resume(control_plane, sandbox)
+    await agent.sh(sandbox, "touch go")
+    result = await agent.attach(sandbox, so_far.exec_id).result()
+    if result.code and time.monotonic() - resumed_s > timeout_s / 2:
+        raise ExpiredWaitError("the command has used up too much of its time after the pause")
+    assert result.exit == sandbox_pb2.ExecExit()
+
+
 async def test_paused_sandbox_gets_its_grace_period_when_stopped(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:

@@ -25,6 +25,7 @@
 
 #include "../calls/listener.h"
 #include "../view/file_server.h"
+#include "../view/file_thread.h"
 #include "devices.h"
 #include "images.h"
 #include "inside.h"
@@ -319,6 +320,8 @@ static int drop_privileges(int users)
         return 1;
     /* From execveat() on, the process has only the capabilities of the bounding set. Without
      * no_new_privs, only a process with CAP_SYS_ADMIN can install a filter, so this comes first. */
+    if (settings.system_files && protect_file_thread() != 0)
+        return launch_failed("protect the thread that serves /proc");
     begin_calls();
     return forbid_shared_users() != 0 ? launch_failed("forbid user ids") : install_filters();
 }

@@ -5,6 +5,7 @@
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <poll.h>
+#include <stdbool.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/mount.h>
@@ -18,8 +19,11 @@
 /* A FUSE node id consists of the owner's user id, and the file's index plus FIRST_FILE. */
 #define FIRST_FILE 2
 #define OWNER_SHIFT 8
-/* The kernel may cache the attributes forever, because they never change. */
+/* The kernel may cache the names forever, because they never change. */
 #define VALID_S 1000000000
+/* The size of a file is rounded up to this, as in sysfs, because its text may grow before it is read.
+ * With size 0, sendfile() and splice() would return the end of the file without asking the server. */
+#define BLOCK_BYTES 4096
 
 struct request {
     struct fuse_in_header header;
@@ -89,7 +93,23 @@ static struct fuse_attr attributes_of(uint64_t node)
 {
     uint32_t owner = (uint32_t)(node >> OWNER_SHIFT);
     return (struct fuse_attr){.ino = node & 0xff, .mode = S_IFREG | 0444, .nlink = 1, .uid = owner,
-                              .gid = owner, .blksize = 4096};
+                              .gid = owner, .size = BLOCK_BYTES, .blksize = BLOCK_BYTES};
+}
+
+/* The text that was generated last, and its node. */
+static const char *content;
+static size_t content_bytes;
+static uint64_t content_node;
+
+/* Generate the text of a node. Returns false if the node is no file. */
+static bool generate(uint64_t node)
+{
+    uint64_t number = (node & 0xff) - FIRST_FILE;
+    if (number >= SYSTEM_FILES)
+        return false;
+    content = write_system_text(&system_files[number], &content_bytes);
+    content_node = node;
+    return true;
 }
 
 static void answer_lookup(const struct request *request, uid_t owner)
@@ -98,7 +118,7 @@ static void answer_lookup(const struct request *request, uid_t owner)
         if (strcmp(request->name, system_files[i].name) == 0) {
             uint64_t node = (uint64_t)owner << OWNER_SHIFT | (uint64_t)(i + FIRST_FILE);
             struct fuse_entry_out entry = {.nodeid = node, .entry_valid = VALID_S,
-                                           .attr_valid = VALID_S, .attr = attributes_of(node)};
+                                           .attr = attributes_of(node)};
             reply(request, 0, &entry, sizeof entry);
             return;
         }
@@ -107,29 +127,32 @@ static void answer_lookup(const struct request *request, uid_t owner)
 
 static void answer_attributes(const struct request *request)
 {
-    struct fuse_attr_out out = {.attr_valid = VALID_S, .attr = attributes_of(request->header.nodeid)};
-    if (request->header.nodeid == FUSE_ROOT_ID)
+    struct fuse_attr_out out = {.attr = attributes_of(request->header.nodeid)};
+    /* Some programs, such as Node.js, read no more than the size. */
+    if (generate(request->header.nodeid))
+        out.attr.size += content_bytes / BLOCK_BYTES * BLOCK_BYTES;
+    else
         out.attr.mode = S_IFDIR | 0555;
     reply(request, 0, &out, sizeof out);
 }
 
 static void answer_read(const struct request *request)
 {
-    static const char *content;
-    static size_t length;
-    static uint64_t node;
-    uint64_t number = (request->header.nodeid & 0xff) - FIRST_FILE, offset = request->read.offset;
-    if (number >= SYSTEM_FILES) {
-        reply(request, EISDIR, NULL, 0);
+    uint64_t node = request->header.nodeid, offset = request->read.offset;
+    /* A read without an owner is for the page cache, where the text would be padded with zeros. So
+     * sendfile() and splice() fail as for many files of procfs, and programs fall back to read(). */
+    if (!(request->read.read_flags & FUSE_READ_LOCKOWNER)) {
+        reply(request, EINVAL, NULL, 0);
         return;
     }
     /* Generate the content only for the first read, so that later parts of the file are consistent
      * with it. */
-    if (offset == 0 || node != request->header.nodeid)
-        content = write_system_text(&system_files[number], &length);
-    node = request->header.nodeid;
-    size_t left = offset < length ? length - offset : 0;
-    reply(request, 0, content + length - left, left < request->read.size ? left : request->read.size);
+    if ((offset == 0 || !content || content_node != node) && !generate(node)) {
+        reply(request, EISDIR, NULL, 0);
+        return;
+    }
+    size_t left = offset < content_bytes ? content_bytes - offset : 0;
+    reply(request, 0, content + content_bytes - left, left < request->read.size ? left : request->read.size);
 }
 
 int serve_system_files(uid_t owner)
@@ -178,7 +201,7 @@ int serve_system_files(uid_t owner)
 void serve_system_files_until(int readable, uid_t owner)
 {
     struct pollfd sources[] = {{readable, POLLIN, 0}, {SYSTEM_FILES_FD, POLLIN, 0}};
-    while (poll(sources, 2, -1) > 0 && !sources[0].revents)
+    while ((poll(sources, 2, -1) > 0 || errno == EINTR) && !sources[0].revents)
         if (serve_system_files(owner) != 0)
             return;
 }

@@ -1,5 +1,6 @@
 #include "load.h"
 
+#include <pthread.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -19,6 +20,9 @@ void read_loads(double averages[3])
     static double loads[3];
     static uint64_t last_ns;
     static int64_t last_used;
+    /* Both threads of the supervisor call this function (file_thread.h). */
+    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+    pthread_mutex_lock(&lock);
     uint64_t now = now_ns(CLOCK_BOOTTIME);
     int64_t user, system;
     read_cpu_time(&user, &system);
@@ -34,4 +38,5 @@ void read_loads(double averages[3])
         last_used = user + system;
     }
     memcpy(averages, loads, sizeof loads);
+    pthread_mutex_unlock(&lock);
 }

@@ -335,6 +335,12 @@ static uint64_t check_time_limits(void)
     for (struct exec *exec = execs; exec < execs + EXECS_MAX; exec++) {
         if (!exec->used || !exec->deadline_ns)
             continue;
+        if (exec->deadline_ns <= now) { /* an agent that has restarted uses a new connection */
+            accept_connection(control_fd);
+            handle_agent_requests();
+        }
+        if (!exec->used || !exec->deadline_ns)
+            continue;
         if (exec->deadline_ns <= now) {
             exec->deadline_ns = 0;
             send_frame(FRAME_OVERDUE, exec->number, NULL, 0);

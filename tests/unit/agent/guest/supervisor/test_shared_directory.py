@@ -133,3 +133,30 @@ async def test_invalid_frame_aborts_the_connection(
         with pytest.raises(WrongStateError, match="reset the connection"):
             await port.receive_all()
     await supervisor.supervised.wait_for_output(1, b"ConnectionResetError\n")
+
+
+#: A server that answers without reading the request. `{end}` ends its connection.
+_REFUSING_SERVER = """
+import socket, sys
+listener = socket.create_server((sys.argv[1], int(sys.argv[2])))
+print("up", flush=True)
+connection = listener.accept()[0]
+connection.recv(1)
+connection.sendall(b"too large")
+{end}
+"""
+
+
+@pytest.mark.parametrize("end", ["connection.close()", "connection.shutdown(socket.SHUT_WR)"])
+async def test_response_arrives_although_the_program_does_not_read_the_upload(
+    supervisor: SharedSupervisor, end: str
+) -> None:
+    await listen(supervisor, _REFUSING_SERVER.format(end=end))
+    async with asyncio.timeout(20), Port(supervisor, 1) as port:
+        await port.connect(8000)
+        await port.send(bytes(16_000_000))
+        responses = port.receive()
+        assert await anext(responses) == b"too large"
+        if end == "connection.close()":  # a reset, after which data can be missing
+            with pytest.raises(WrongStateError, match="reset the connection"):
+                await anext(responses)

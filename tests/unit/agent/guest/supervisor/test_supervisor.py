@@ -263,3 +263,21 @@ async def test_program_gets_the_groups_of_both_its_user_and_its_request(
     os.close(spec)
     await supervised.wait(1, State.DRAINED)
     assert output_of(ring).decode().strip() == groups
+
+
+@pytest.mark.parametrize(
+    "release", [Message(Request.WINDOW, 1, protocol.OVERWRITE), Message(Request.HELLO, 0, 5)]
+)
+async def test_background_output_does_not_overwrite_unread_output_of_an_ended_exec(
+    tmp_path: Path, supervised: Supervised, release: Message
+) -> None:
+    os.mkfifo(fifo := tmp_path / "go")
+    script = f"echo own; (cat {fifo}; head -c {2 * RING_BYTES} /dev/zero) &"
+    ring = supervised.start(1, ["sh", "-c", script], protocol.EXEC_KEEP_WINDOW)
+    await supervised.wait(1, State.DRAINED)
+    await asyncio.to_thread(fifo.write_bytes, b"")
+    await until(lambda: ring.header().head >= RING_BYTES - protocol.RECORD_BYTES)
+    await supervised.run(2, ["true"])
+    assert output_of(ring).startswith(b"own\n")
+    supervised.client.send(release)
+    await until(lambda: ring.header().sequence == 4 + 2 * RING_BYTES)

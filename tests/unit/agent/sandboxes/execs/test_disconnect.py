@@ -133,3 +133,18 @@ async def test_last_output_of_an_ended_exec_does_not_wait_for_a_client_that_has_
     exec_.refresh()
     execs.remove_reader(exec_, "client")
     await supervisor.until(lambda: protocol.OVERWRITE in supervisor.windows.values())
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+async def test_background_processes_continue_when_nobody_waits_for_the_output_of_their_exec(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch, has_client: bool
+) -> None:
+    monkeypatch.setattr(limits, "ATTACH_GRACE_S", 3600 if has_client else 0.01)
+    exec_ = await execs.start(KEEP)
+    set_state(exec_, State.DRAINED)
+    exec_.refresh()
+    if has_client:
+        execs.set_reader_offset(exec_, "client", 0)
+        execs.remove_reader(exec_, "client")
+    number = exec_.record.number
+    await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
