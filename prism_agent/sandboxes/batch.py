@@ -110,8 +110,13 @@ class JournalBatch:
 
     def _start_sync(self) -> None:
         if not self._syncing and self.group is not None:
-            self._syncing = True
-            self.group.create_task(self._sync())
+            sync = self._sync()
+            try:
+                self.group.create_task(sync)
+            except RuntimeError:  # the group is ending
+                sync.close()
+            else:
+                self._syncing = True
 
     async def _sync(self) -> None:
         """Sync the journal until no callback waits. Waiting callbacks share one fsync."""

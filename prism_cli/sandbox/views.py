@@ -189,7 +189,8 @@ def info_rows(
         names = {number: name for name, number in PRIORITIES.items()}
         lines.append(("Priority", names.get(spec.priority, str(spec.priority))))
     if spec.on_preemption == pb.ON_PREEMPTION_REQUEUE:
-        lines.append(("On preemption", "requeue, without its files"))
+        condition = " if it is in a gang" if sandbox.can_save_memory else ""
+        lines.append(("On preemption", f"requeue, without its files{condition}"))
     elif spec.on_preemption == pb.ON_PREEMPTION_DELETE:
         lines.append(("On preemption", "delete"))
     if sandbox.preemption:

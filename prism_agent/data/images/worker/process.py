@@ -105,7 +105,7 @@ def piped(task: str, parts: Generator[bytes, None, None]) -> Iterator[IO[bytes]]
 
     Args:
         task: Name of a function in `layers`.
-        parts: The input. Another thread reads and closes it before the block ends. An error that
+        parts: The input. Another thread reads it. It is closed when the block ends. An error that
             `parts` raises is raised here, instead of the worker's error about truncated input.
 
     Raises:
@@ -127,7 +127,13 @@ def piped(task: str, parts: Generator[bytes, None, None]) -> Iterator[IO[bytes]]
                 pipe.write(data)
 
     feeder = threading.Thread(target=feed, name="image-input")
-    feeder.start()
+    try:
+        feeder.start()
+    except RuntimeError:  # the system cannot start another thread
+        os.close(reading)
+        os.close(writing)
+        parts.close()
+        raise
     try:
         with open(reading, "rb") as source, _started(task, source) as output:
             yield output
@@ -177,11 +183,15 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
         source: Its input. It is closed here, so that a pipe ends with the worker.
     """
     reading, writing = _pipe()
-    with open(reading, "rb") as output, tempfile.TemporaryFile() as errors:
+    with (
+        open(reading, "rb") as output,
+        open(writing, "wb", buffering=0) as worker_output,
+        tempfile.TemporaryFile() as errors,
+    ):
         try:
             process = _parent.fork(task, [source.fileno(), writing, errors.fileno()])
         finally:
-            os.close(writing)
+            worker_output.close()
             source.close()
         # `process` is a file object, so a late `kill` fails instead of using a reused descriptor.
         with process, charged("worker", project_of_owner(_owner.get()), process.fileno()) as charge:

@@ -38,27 +38,36 @@ const ON_PREEMPTION: Record<string, string> = {
   ON_PREEMPTION_DELETE: "is deleted",
 };
 
+/** Descriptions of the policies for the loss of a node. The default policy is not shown. */
+const ON_NODE_LOSS: Record<string, string> = {
+  ON_NODE_LOSS_RESCHEDULE: "starts again on another node, without its files",
+  ON_NODE_LOSS_RESTORE: "continues on another node",
+};
+
 function Facts({ sandbox }: { sandbox: Sandbox }) {
   const [isComplete, setComplete] = useState(false);
   const { spec = {} } = sandbox;
   const { allow = [], allowDns = [] } = spec.network ?? {};
   const targets = [...new Set([...allowDns, ...allow].map((each) => each.name || each.cidr))].join(", ");
   const reaches = [
-    spec.network?.mode === "NETWORK_MODE_EGRESS" && (targets || "some addresses"),
+    spec.network?.mode === "NETWORK_MODE_EGRESS" && targets,
     spec.network?.private && "its private network",
   ].filter(Boolean).join(" and ");
+  const expireTime = sandbox.state === "SANDBOX_STATE_DELETED" ? undefined : sandbox.expireTime;
+  const keepsFiles = sandbox.canSaveMemory && spec.onPreemption === "ON_PREEMPTION_REQUEUE";
+  const onPreemption = ON_PREEMPTION[spec.onPreemption ?? ""];
   const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
     ["Node", sandbox.nodeName],
     ["Created", ago(sandbox.createTime), dateTime(sandbox.createTime)],
-    ["Will be deleted", sandbox.expireTime && until(sandbox.expireTime), dateTime(sandbox.expireTime)],
+    ["Will be deleted", expireTime && until(expireTime), dateTime(expireTime)],
     ["Network", reaches ? `may connect to ${reaches}` : "none"],
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
     ["Priority", spec.priority ? priorityName(spec.priority) : ""],
-    ["On node loss", spec.onNodeLoss === "ON_NODE_LOSS_RESTORE" ? "continues on another node" : ""],
+    ["On node loss", ON_NODE_LOSS[spec.onNodeLoss ?? ""]],
     ["Not restorable", spec.unprotectedReason],
-    ["On preemption", ON_PREEMPTION[spec.onPreemption ?? ""]],
+    ["On preemption", keepsFiles ? `${onPreemption} if it is in a gang` : onPreemption],
     ["Preemption", sandbox.preemption],
     ["Public ports", publicPorts(spec.labels).join(", ")],
     ["Labels", userLabels(spec.labels).map((pair) => pair.join("=")).join(", ")],
@@ -69,9 +78,9 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
     ["Process limit", count(spec.limits?.processesMax)],
     ["Reserved memory", spec.limits?.reservedMemoryBytes && bytes(spec.limits.reservedMemoryBytes)],
     ["Reserved CPU", spec.limits?.reservedCpuMillicores && cores(spec.limits.reservedCpuMillicores)],
-    ["Ready since", sandbox.readyTime && ago(sandbox.readyTime), dateTime(sandbox.readyTime)],
-    ["Started", plural(sandbox.epoch, "time")],
-    ["Why this node", sandbox.nodeName && sandbox.explanation?.join(" ")],
+    ["Became ready", sandbox.readyTime && ago(sandbox.readyTime), dateTime(sandbox.readyTime)],
+    ["Started", sandbox.epoch === 1 && !sandbox.readyTime ? "" : plural(sandbox.epoch, "time")],
+    ["Explanation", sandbox.nodeName && sandbox.explanation?.join(" ")],
     ["Killed for memory", sandbox.usage?.oomKills && plural(sandbox.usage.oomKills, "process")],
     ["Variables", Object.keys(spec.env ?? {}).join(", ")],
   ];
