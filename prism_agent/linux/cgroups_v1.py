@@ -218,7 +218,7 @@ class CgroupsV1(CgroupsBase):
             memory_bytes=read_number(self._file(name, "memory.usage_in_bytes")),
             processes=read_number(self._file(name, "pids.current"))
             if "pids" in self._controllers
-            else len(self.pids(name)),
+            else len(self.threads(name)),
             oom_kills=self.oom_kills(name),
             cpu_ns=self.cpu_ns(name),
             memory_limit_bytes=read_number(self._file(name, "memory.limit_in_bytes")),

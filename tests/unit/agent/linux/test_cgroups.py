@@ -176,6 +176,14 @@ def test_v2_reads_usage(tmp_path: Path) -> None:
     assert list(groups.procs_files("sb")) == [f"{group}/cgroup.procs"]
 
 
+def test_v1_without_the_pids_controller_counts_threads_too(tmp_path: Path) -> None:
+    group = tmp_path / "prism" / "node" / "sb"
+    group.mkdir(parents=True)
+    (group / "cgroup.procs").write_text("10\n12\n")
+    (group / "tasks").write_text("10\n11\n12\n")
+    assert CgroupsV1({"memory": tmp_path}, "node").usage("sb").processes == 3
+
+
 def test_v1_sandbox_with_more_cpu_than_the_container_gets_the_limit_of_the_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
