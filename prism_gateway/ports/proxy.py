@@ -7,6 +7,7 @@ from typing import Final
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.waking import open_when_ready, wake
+from prism_client.aio.watching import READY
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError
 from prism_gateway.cluster import Cluster, get_sandbox
@@ -250,11 +251,15 @@ class PortProxy:
         try:
             await connect()
         except PrismError as error:
-            if error.reason != "WRONG_STATE" or not await wake(
-                connection, await get_sandbox(connection, target.sandbox)
-            ):
+            if error.reason != "WRONG_STATE":
                 raise
-            await open_when_ready(connect)
+            sandbox = await get_sandbox(connection, target.sandbox)
+            if await wake(connection, sandbox):
+                await open_when_ready(connect)
+            elif sandbox.state == READY:  # another request has woken it meanwhile
+                await connect()
+            else:
+                raise
 
 
 def _can_repeat(scope: Scope) -> bool:

@@ -17,7 +17,8 @@ CAPABILITIES: Final = (
     "CAP_MKNOD", "CAP_NET_BIND_SERVICE", "CAP_NET_RAW", "CAP_SETFCAP", "CAP_SETGID", "CAP_SETPCAP",
     "CAP_SETUID", "CAP_SYS_CHROOT",
 )  # fmt: skip
-#: Only the supervisor has this capability, and drops it after it has hidden its own mounts.
+#: Only the supervisor has this capability. After it has hidden its own mounts, it removes the
+#: capability from its bounding set, so that no program that it starts gets it.
 _MOUNT_CAPABILITY: Final = "CAP_SYS_ADMIN"
 _NAMESPACES: Final = ("pid", "mount", "ipc", "uts", "user")
 #: The `oom_score_adj` of a sandbox. Above 0, the kernel prefers to kill it when memory runs out.

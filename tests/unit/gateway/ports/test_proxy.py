@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Request, TextMessage
 
@@ -160,3 +161,19 @@ async def test_a_handshake_that_is_not_ascii_is_an_error_of_the_program() -> Non
     tunnel.read.return_value = b"HTTP/1.1 101 Yes\r\nSec-WebSocket-Protocol: \xff\r\n\r\n"
     with pytest.raises(PrismError, match="sent no WebSocket"):
         await websocket.forward_websocket(tunnel, request(), AsyncMock(), AsyncMock())
+
+
+async def test_a_request_succeeds_if_another_one_has_just_woken_the_sandbox(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tunnel = AsyncMock(close=Mock(), read_ahead=Mock())
+    tunnel.open.side_effect = [WrongStateError("it is saved"), None]
+    tunnel.read.return_value = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr(proxy, "Tunnel", lambda *_: tunnel)
+    running = pb.Sandbox(state=pb.SANDBOX_STATE_READY)
+    monkeypatch.setattr(proxy, "get_sandbox", AsyncMock(return_value=running))
+    cluster = MagicMock(find=lambda name: (None, name))
+    ports = proxy.PortProxy(cluster, Mock(), AsyncMock(return_value=Access(is_open=True)), {}, 60)
+    send = AsyncMock()
+    await ports.app_for(TARGET)(request(), AsyncMock(), send)
+    assert send.call_args_list[0].args[0]["status"] == 200
