@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from mcp import Client
 
+from prism_client import SandboxRestoredError
 from tests import needs
 from tests.integration.node_loss import front_ends
 from tests.integration.node_loss.model import CALLS, ContractError, Model
@@ -74,7 +75,9 @@ async def test_the_model_finds_a_planted_bug(
             lab.hold(key, "ran")
             await model.append()
             case = (Model.look, "arrived")
-        with pytest.raises(ContractError):
+        # If the lost answer has named a durable step, the SDK notices the loss before the model.
+        found = "the model allows only|changes to its files are lost"
+        with pytest.raises((ContractError, SandboxRestoredError), match=found):
             await run_round(lab, fault, models, iter([case]))
 
 
