@@ -10,6 +10,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.names import validate_name
 from prism_control.calls.context import ApiContext, commit, latest_machine
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
@@ -102,6 +103,9 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
         """Remove a node group without nodes."""
 
         async def remove(request: pb.DeleteNodeGroupRequest, left_s: float) -> empty_pb2.Empty:
+            for row in self._api.machine().node_groups():
+                if row.name == request.name:
+                    check_older_than_call(f"node group {row.name}", row.create_ms)
             await commit(self._api, RemoveNodeGroup(request.name), request.ByteSize())
             return empty_pb2.Empty()
 

@@ -22,6 +22,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing, time_left_s
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data.histories.protection import lag_of_node
 from prism_control.encoding.rows import duration, node_proto
 from prism_control.scheduler.liveness import LivenessConfig
@@ -206,6 +207,8 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         validation.check_reference(request.node, "node")
 
         async def remove(request: node_pb2.DeleteNodeRequest, left_s: float) -> empty_pb2.Empty:
+            if row := self._api.machine().node(request.node):
+                check_older_than_call(f"node {row.name}", row.create_ms)
             command = commands.RemoveNode(request.node, request.force)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()

@@ -17,6 +17,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data import records
 from prism_control.data.recordings import (
     by_recording,
@@ -72,7 +73,9 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
                     f"recording {name}: sandbox {users[0].name} uses it; delete that sandbox first",
                     reason="RECORDING_IN_USE",
                 )
-            await records.remove_names(self._api, find_recording(machine, owner, name, "name"))
+            versions = find_recording(machine, owner, name, "name")
+            check_older_than_call(f"recording {name}", min(row.create_ms for row in versions))
+            await records.remove_names(self._api, versions)
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove, accept_missing)

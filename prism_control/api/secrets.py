@@ -34,6 +34,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
@@ -136,6 +137,8 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                 if any(use.name == command.name for use in row.spec.secrets)
             ]
             await wait_for_pending_deletes(self._api, users, left_s)
+            if secret := self._api.machine().secret(command.name):
+                check_older_than_call(f"secret {request.name}", secret.update_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -22,6 +22,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import format_size
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
@@ -116,6 +117,8 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
             machine = self._api.machine()
             _find(machine, request.name)
             await wait_for_pending_deletes(self._api, machine.sandboxes_with(command.name), left_s)
+            if row := self._api.machine().volume(command.name):
+                check_older_than_call(f"volume {request.name}", row.create_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -21,6 +21,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
@@ -59,7 +60,8 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         command = RemoveRegistryLogin(registry, _project_to_change())
 
         async def remove(request: image_pb2.LogoutRequest, left_s: float) -> empty_pb2.Empty:
-            self._find(command.registry, command.project)
+            login = self._find(command.registry, command.project)
+            check_older_than_call(f"the login for {registry}", login.create_time.ToMilliseconds())
             await self._api.submit(command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -26,6 +26,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.data.quota import stored_amounts
 from prism_control.data.records import unknown_snapshots
@@ -153,6 +154,8 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             await wait_for_pending_deletes(self._api, users, left_s)
             # Check this last, because a snapshot may have been completed during the wait.
             _check_no_snapshots(self._api.machine(), command.name)
+            if project := self._api.machine().project(command.name):
+                check_older_than_call(f"project {project.name}", project.create_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -33,6 +33,7 @@ from prism_contract.rpc.channels import ChannelPool, open_without_client_certifi
 from prism_contract.tokens import split_token
 from prism_control.calls.context import ApiContext, commit
 from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.regions.directory import (
     OwnRegion,
     Summary,
@@ -286,6 +287,7 @@ class RegionServicer(
                     field="name",
                     metadata={"resource": "region"},
                 )
+            check_older_than_call(f"region {row.name}", row.change_ms)
             gone = replace(row, is_gone=True, change_ms=max(machine.now_ms, row.change_ms + 1))
             if row.cluster_id != self._cluster_id():
                 await commit(self._api, PutRegions((gone,)), 500)

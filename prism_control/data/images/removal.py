@@ -19,6 +19,7 @@ from prism_control.calls.agent_calls import (
 )
 from prism_control.calls.context import ApiContext
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data import records
 from prism_control.data.images.lookup import image_not_found, rows_named, selected_nodes
 from prism_control.data.images.references import agent_of
@@ -89,6 +90,7 @@ class RemovalHandler:
         """Remove names or replicas. Return the nodes that had them; None if nothing is saved."""
         api = self._api
         while rows := [it for it in rows_named(api.machine(), owner, request.image) if it.is_named]:
+            check_older_than_call(f"image {request.image}", max(row.create_ms for row in rows))
             if request.node:
                 return await self._remove_replicas(rows, find_node(api.machine(), request.node))
             holder_names = {

@@ -11,6 +11,7 @@ from prism_control.calls.agent_calls import ready_nodes
 from prism_control.calls.context import ApiContext, current_project, image_owner, latest_machine
 from prism_control.calls.forward import Context
 from prism_control.calls.gate import use_disk
+from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data import records
 from prism_control.data.copies.sources import not_found
 from prism_control.data.quota import StoredQuota
@@ -79,6 +80,7 @@ async def delete_snapshot(api: ApiContext, name: str) -> pb.DeleteSnapshotRespon
     """Remove a name with its owner, or a snapshot that only nodes know."""
     machine = api.machine()
     if (row := machine.catalogue.named(name)) is not None:
+        check_older_than_call(f"snapshot {row.plain_name}", row.create_ms)
         holder_names = [node.name for node in records.holders(machine, row)]
         # A concurrent call may have removed the name already.
         with contextlib.suppress(NotFoundError):

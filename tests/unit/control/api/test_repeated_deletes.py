@@ -1,45 +1,152 @@
-"""A delete succeeds if its first attempt was committed, but the answer was lost."""
+"""A repeated delete accepts that its object is gone, and spares a newer one of the same name."""
 
+import re
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.history.v1.history_pb2 import DeleteHistoryRequest
-from prism.image.v1.image_pb2 import DeleteImageRequest
+from prism.image.v1.image_pb2 import DeleteImageRequest, LogoutRequest
 from prism.node.v1.node_group_pb2 import DeleteNodeGroupRequest
 from prism.node.v1.node_pb2 import DeleteNodeRequest
+from prism.project.v1.project_pb2 import DeleteProjectRequest
 from prism.recording.v1.recording_pb2 import DeleteRecordingRequest
+from prism.region.v1.region_pb2 import DeleteRegionRequest
+from prism.secret.v1.secret_pb2 import DeleteSecretRequest
 from prism.snapshot.v1.snapshot_pb2 import DeleteSnapshotRequest
+from prism.volume.v1.volume_pb2 import DeleteVolumeRequest
 
-from prism_contract.errors import NotFoundError, OutcomeUnknownError
+from prism_contract.downloads import version_name
+from prism_contract.errors import NotFoundError, OutcomeUnknownError, WrongStateError
+from prism_contract.image_names import SNAPSHOT
+from prism_control.api.access import rules
 from prism_control.api.histories import HistoryServicer
+from prism_control.api.images.registries import RegistryServicer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
+from prism_control.api.projects.service import ProjectServicer
 from prism_control.api.recordings import RecordingServicer
+from prism_control.api.regions.service import RegionServicer
+from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.service import SnapshotServicer
+from prism_control.api.volumes import VolumeServicer
 from prism_control.calls.context import ApiContext
 from prism_control.state.archive_commands import RemoveHistories
+from prism_control.state.commands import SetRegistryLogin
+from prism_control.state.node_groups import NodeGroupRow, PutNodeGroup
+from prism_control.state.objects import Kind
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.regions import PutRegions, RegionRow
+from prism_control.state.secrets import PutSecret, RegistryLogin, SecretRow
+from prism_control.state.volumes import CreateVolume, RemoveVolume
+from prism_daemon_base import caller
 from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register
 
 Delete = Callable[[ApiContext], Awaitable[object]]
 
 DELETES: dict[str, Delete] = {
-    "image": lambda api: ImageServicer(api, Mock(), Mock()).DeleteImage(
+    "DeleteImage": lambda api: ImageServicer(api, Mock(), Mock()).DeleteImage(
         DeleteImageRequest(image="x"), CALL
     ),
-    "node": lambda api: NodeServicer(api, Mock()).DeleteNode(DeleteNodeRequest(node="x"), CALL),
-    "node group": lambda api: NodeGroupServicer(api).DeleteNodeGroup(
+    "DeleteNode": lambda api: NodeServicer(api, Mock()).DeleteNode(
+        DeleteNodeRequest(node="x", force=True), CALL
+    ),
+    "DeleteNodeGroup": lambda api: NodeGroupServicer(api).DeleteNodeGroup(
         DeleteNodeGroupRequest(name="x"), CALL
     ),
-    "recording": lambda api: RecordingServicer(api).DeleteRecording(
+    "DeleteRecording": lambda api: RecordingServicer(api).DeleteRecording(
         DeleteRecordingRequest(name="x"), CALL
     ),
-    "snapshot": lambda api: SnapshotServicer(api, Mock(), Mock()).DeleteSnapshot(
+    "DeleteSnapshot": lambda api: SnapshotServicer(api, Mock(), Mock()).DeleteSnapshot(
         DeleteSnapshotRequest(name="x"), CALL
     ),
 }
+#: All removals by name.
+REMOVALS: dict[str, Delete] = DELETES | {
+    "DeleteProject": lambda api: ProjectServicer(api, lambda _: False).DeleteProject(
+        DeleteProjectRequest(name="x"), CALL
+    ),
+    "DeleteRegion": lambda api: RegionServicer(api, Mock(), str, Mock(), Mock()).DeleteRegion(
+        DeleteRegionRequest(name="x"), CALL
+    ),
+    "DeleteSecret": lambda api: SecretServicer(api).DeleteSecret(
+        DeleteSecretRequest(name="x"), CALL
+    ),
+    "DeleteVolume": lambda api: VolumeServicer(api).DeleteVolume(
+        DeleteVolumeRequest(name="x"), CALL
+    ),
+    "Logout": lambda api: RegistryServicer(api).Logout(LogoutRequest(registry="x.example"), CALL),
+}
+#: Creates the object of each removal, at the time of the leader.
+CREATES: dict[str, Callable[[Leader], object]] = {
+    "DeleteImage": lambda it: it.save("x:latest", create_ms=it.now_ms),
+    "DeleteNode": lambda it: it.run(register(name="x")),
+    "DeleteNodeGroup": lambda it: it.run(PutNodeGroup(NodeGroupRow("x", "p", 1), is_new=True)),
+    "DeleteProject": lambda it: it.run(CreateProject("", "x", NO_QUOTA, 1, project_id="pj-1")),
+    "DeleteRecording": lambda it: it.save(
+        version_name("x", 1), kind=Kind.RECORDING, create_ms=it.now_ms
+    ),
+    "DeleteRegion": lambda it: it.run(PutRegions((RegionRow("x", "cl-x", (), b"x", it.now_ms),))),
+    "DeleteSecret": lambda it: it.run(PutSecret(SecretRow("x", "value"))),
+    "DeleteSnapshot": lambda it: it.save(SNAPSHOT + "x", create_ms=it.now_ms),
+    "DeleteVolume": lambda it: it.run(CreateVolume("x", "vol-1", 2**30)),
+    "Logout": lambda it: it.run(SetRegistryLogin(RegistryLogin("x.example", "me", "password"))),
+}
+#: The removals that do not compare times, with the reasons.
+EXEMPT = {
+    "BatchDeleteSandboxes": "has request ids",
+    "DeleteSandbox": "has a request id",
+    "RemoveFile": "has a request id",
+    "DeleteHistory": "is repeated with an id",
+    "RevokeToken": "is repeated with an id",
+    "DeleteControlNode": "members have no creation time, and the others have their data",
+    "RevokeJoinTokens": "has no name, and loses no data",
+}
+METHODS = {path.rpartition("/")[2] for path in rules.ROLES}
+
+
+@pytest.mark.parametrize(
+    "method",
+    sorted(it for it in METHODS - EXEMPT.keys() if re.search("Delete|Remove|Revoke|Logout", it)),
+)
+async def test_a_retry_removes_only_an_object_from_before_its_first_attempt(method: str) -> None:
+    leader = Leader()
+    leader.now_ms = time.time_ns() // 1_000_000 - 60_000
+    CREATES[method](leader)
+    entries = len(leader.log)
+    # The object is newer than the first attempt, and then too close to it to tell.
+    for age_ms in ("90000", "59000"):
+        caller.first_attempt_s.set(caller.accept_retry_age(age_ms))
+        with pytest.raises(WrongStateError) as refused:
+            await REMOVALS[method](leader.api)
+        assert refused.value.reason == "NEWER_THAN_REQUEST"
+    assert len(leader.log) == entries
+    caller.first_attempt_s.set(caller.accept_retry_age("30000"))
+    await REMOVALS[method](leader.api)
+    with pytest.raises(NotFoundError):
+        await REMOVALS[method](leader.api)
+
+
+async def test_a_control_node_that_repeats_a_delete_spares_a_new_volume(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.calls.forward._RETRY_PAUSE_S", 0)
+    leader = Leader()
+    CREATES["DeleteVolume"](leader)
+
+    def lose_answer(command: RemoveVolume, _size: int) -> None:
+        leader.now_ms = time.time_ns() // 1_000_000
+        leader.run(command, CreateVolume("x", "vol-2", 2**30))
+        raise OutcomeUnknownError("the leader has changed")
+
+    submit = AsyncMock(side_effect=lose_answer)
+    with pytest.raises(WrongStateError, match="volume x was not removed"):
+        await REMOVALS["DeleteVolume"](replace(leader.api, submit=submit))
+    assert submit.call_count == 1
 
 
 @pytest.mark.parametrize("kind", DELETES)

@@ -1,0 +1,33 @@
+"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0251)."""
+
+import time
+from typing import Final
+
+from prism_contract.errors import WrongStateError
+from prism_daemon_base import caller
+
+#: The age of a retry lacks its time in transit, and another control node's clock may have given the
+#: object its time. So an object must be older than the first attempt by this much.
+_MARGIN_MS: Final = 2000
+
+
+def check_older_than_call(what: str, create_ms: int) -> None:
+    """Check that an object existed at the first attempt of the current call, if this is a retry.
+
+    Call it on the leader, with no `await` between the check and the choice of what is removed.
+
+    Args:
+        what: The kind and the name of the object, for the message.
+        create_ms: When the object was created or replaced, in milliseconds since 1970.
+
+    Raises:
+        WrongStateError: It may be newer. The times cannot prove that the first attempt meant
+            another object, so neither success nor NOT_FOUND would be a safe answer.
+    """
+    age_ms = caller.retry_age_ms()
+    if age_ms is not None and create_ms > time.time_ns() // 1_000_000 - age_ms - _MARGIN_MS:
+        raise WrongStateError(
+            f"{what} was not removed: the request had to be repeated, and this may be a newer "
+            "object of the same name; check it, and remove it again if it is the one that you mean",
+            reason="NEWER_THAN_REQUEST",
+        )
