@@ -123,7 +123,7 @@ async def test_pause_does_not_use_up_time_limits_if_the_agent_restarts_meanwhile
     if paused_s - began_s > timeout_s / 2:
         raise ExpiredWaitError("the command has used up too much of its time before the pause")
     await kill_and_restart(agent, control_plane)
-    await asyncio.sleep(paused_s + timeout_s - time.monotonic())
+    await asyncio.sleep(paused_s + timeout_s - time.monotonic())  # the length of the pause
     resumed_s = time.monotonic()
     await resume(control_plane, sandbox)
     await agent.sh(sandbox, "touch go")
