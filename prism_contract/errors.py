@@ -154,6 +154,14 @@ class SandboxRestoredError(WrongStateError):
         """The commands and programs that the move has ended, except for the start command."""
         return self.metadata.get("lost_programs", "").splitlines()
 
+    @property
+    def resumable(self) -> bool:
+        """Whether only this call's command is lost, and its agent may continue its saved session.
+
+        The sandbox then has the files of the agent's last request to its `model`, or later ones.
+        """
+        return self.metadata.get("resumable") == "true"
+
 
 class QueueFullError(PrismError):
     """A queue of the server is full. Retry after `retry_after_s`."""

@@ -81,6 +81,7 @@ class StageOptions(TypedDict, total=False):
     history: float | str
     history_output: int | str
     mark_port: int
+    model: str
     start_command: bool | Sequence[str]
     ready_check: int | str
     ready_timeout: float | str
@@ -170,6 +171,9 @@ class SandboxOptions(StageOptions, total=False):
             such as "16Ki". From 0 to 512 KiB. Default: 128 KiB.
         mark_port: With a history, programs in the sandbox can mark a step with an HTTP POST to this
             port of 127.0.0.1.
+        model: The URL of the model that an agent in the sandbox calls, such as
+            "https://api.example.com". The sandbox can reach it. With a history, each request to it
+            becomes a step.
         start_command: True starts the image's own command, such as a database; a sequence replaces
             its arguments. It runs again after a restore, and in each copy.
         ready_check: With `start_command`: a port that must accept connections, or a shell command
@@ -415,6 +419,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         history=history_option(options.get("history")),
         history_output_bytes=_history_output(options.get("history_output")),
         mark_port=check_port(port) if (port := options.get("mark_port")) else 0,
+        model=options.get("model", ""),
         node_selector=check_texts("node_selector", options.get("node_selector")),
         volumes=parse_volumes(check_texts("volumes", options.get("volumes")) or {}),
         mounts=[parse_mount(check_text("mounts", it)) for it in options.get("mounts", ())],
@@ -515,7 +520,7 @@ def _check_types(options: SandboxOptions) -> None:
         "reset",
     ):
         check_list(name, options.get(name))
-    for name in ("name", "snapshot", "runtime", "downloads", "node", "near"):
+    for name in ("name", "snapshot", "runtime", "downloads", "model", "node", "near"):
         check_text(name, options.get(name) or "")
     for name, words, default in (
         ("on_node_loss", _ON_NODE_LOSS, "lost"),

@@ -29,8 +29,8 @@ from prism_contract.numerals import parse_integer
 #: Options of Prism that have no key in a compose file, for the key `x-prism` of a service.
 PRISM_OPTIONS: Final = frozenset({
     "allow", "allow_dns", "devices", "disk", "downloads", "history", "history_output",
-    "mark_port", "node_selector", "on_preemption", "output_rate", "priority", "public_ports",
-    "runtime", "secrets", "start_timeout", "wake_on_request",
+    "mark_port", "model", "node_selector", "on_preemption", "output_rate", "priority",
+    "public_ports", "runtime", "secrets", "start_timeout", "wake_on_request",
 })  # fmt: skip
 _KEYS: Final = frozenset({
     "image", "build", "command", "entrypoint", "environment", "working_dir", "user",

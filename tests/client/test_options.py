@@ -61,6 +61,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "history_output": "0",
         "reset": ["cpu"],
         "mark_port": 7000,
+        "model": "https://a.b",
         "repeat_with_network": True,
         "ready_check": 8000,
         "ready_timeout": 5,

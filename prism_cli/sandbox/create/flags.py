@@ -483,6 +483,20 @@ FLAGS: Final = (
         ],
     ),
     Flag(
+        "model",
+        "spec.model",
+        Annotated[
+            str | None,
+            typer.Option(
+                "--model",
+                metavar="URL",
+                help="The model that an agent in the sandbox calls, such as "
+                "https://api.example.com. The sandbox can reach it. With a history, each request "
+                "to it becomes a step.",
+            ),
+        ],
+    ),
+    Flag(
         "repeat_with_network",
         "spec.repeat_with_network",
         Annotated[

@@ -234,6 +234,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         history_output_bytes=_check_history_output(proto),
         mark_port=_amount("mark_port", proto.mark_port, 0, 1, 65_535, "spec."),
         repeat_with_network=proto.repeat_with_network,
+        model=proto.model,
         mounts=_check_mounts(proto, "spec.mounts"),
         without_memory=proto.without_memory,
     )

@@ -53,6 +53,10 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     """With ON_NODE_LOSS_RESTORE: running programs or a helper command have changed files, and a call
     was about to show them.
     """
+    STEP_KIND_TURN: _StepKind.ValueType  # 8
+    """A program has sent a request to `SandboxSpec.model`. The step has the files from before the model
+    got it. `argv` has its method and its path, and `programs` has the programs besides the agent.
+    """
 
 class StepKind(_StepKind, metaclass=_StepKindEnumTypeWrapper):
     """The event that caused a step."""
@@ -78,6 +82,10 @@ was lost. A recovery without such a step was hidden.
 STEP_KIND_SAVE: StepKind.ValueType  # 7
 """With ON_NODE_LOSS_RESTORE: running programs or a helper command have changed files, and a call
 was about to show them.
+"""
+STEP_KIND_TURN: StepKind.ValueType  # 8
+"""A program has sent a request to `SandboxSpec.model`. The step has the files from before the model
+got it. `argv` has its method and its path, and `programs` has the programs besides the agent.
 """
 Global___StepKind: _TypeAlias = StepKind  # noqa: Y015
 

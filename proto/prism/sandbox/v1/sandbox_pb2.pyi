@@ -1128,6 +1128,7 @@ class SandboxSpec(_message.Message):
     HISTORY_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     MARK_PORT_FIELD_NUMBER: _builtins.int
     REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
@@ -1183,6 +1184,12 @@ class SandboxSpec(_message.Message):
     repeat_with_network: _builtins.bool
     """With ON_NODE_LOSS_RESTORE: an interrupted command runs again even if the sandbox can reach other
     machines. Set it if commands only download, or if their requests may arrive twice.
+    """
+    model: _builtins.str
+    """The URL of the model that an agent in the sandbox calls, such as "https://api.example.com" or
+    "http://10.0.0.5:8000". The sandbox can reach this host and port, through the node's proxy. With
+    a history, the node records a step of the kind TURN before it passes on each request. A private
+    address needs `prism-agent --private-models`.
     """
     @_builtins.property
     def limits(self) -> Global___Limits:
@@ -1301,11 +1308,12 @@ class SandboxSpec(_message.Message):
         history_output_bytes: _builtins.int | None = ...,
         mark_port: _builtins.int = ...,
         repeat_with_network: _builtins.bool = ...,
+        model: _builtins.str = ...,
         reset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015

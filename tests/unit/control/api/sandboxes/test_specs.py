@@ -180,6 +180,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         history=seconds(3),
         history_output_bytes=0,
         mark_port=7000,
+        model="https://a.b",
         repeat_with_network=True,
     )
     not_stored = ("reset", "default_on_node_loss", "unprotected_reason")
