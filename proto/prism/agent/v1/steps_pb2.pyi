@@ -521,6 +521,8 @@ class StreamSummary(_message.Message):
     ORIGIN_STEP_FIELD_NUMBER: _builtins.int
     HAS_NOTICE_FIELD_NUMBER: _builtins.int
     LACKED_LEASE_FIELD_NUMBER: _builtins.int
+    HAS_RESUMED_FIELD_NUMBER: _builtins.int
+    TURNS_FIELD_NUMBER: _builtins.int
     steps: _builtins.int
     """Number of steps. If it is 0, the other numbers mean nothing."""
     first_step: _builtins.int
@@ -567,6 +569,10 @@ class StreamSummary(_message.Message):
     """Whether a step has the kind NOTICE."""
     lacked_lease: _builtins.bool
     """Whether a command has ended with the reason LEASE_EXPIRED."""
+    has_resumed: _builtins.bool
+    """Whether a step has `resumes`."""
+    turns: _builtins.int
+    """Number of steps of the kind TURN."""
     @_builtins.property
     def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `with_paths`: all paths that steps have changed, in at most 128 items with 8 KiB. An item
@@ -606,10 +612,12 @@ class StreamSummary(_message.Message):
         origin_step: _builtins.int = ...,
         has_notice: _builtins.bool = ...,
         lacked_lease: _builtins.bool = ...,
+        has_resumed: _builtins.bool = ...,
+        turns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "calls", b"calls", "files_step", b"files_step", "last_exit_code", b"last_exit_code"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "calls", b"calls", "changed_paths", b"changed_paths", "commands", b"commands", "cpu_us", b"cpu_us", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "gap", b"gap", "has_ended", b"has_ended", "has_match", b"has_match", "has_notice", b"has_notice", "has_unknown_changes", b"has_unknown_changes", "lacked_data", b"lacked_data", "lacked_lease", b"lacked_lease", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "origin_step", b"origin_step", "peak_memory_bytes", b"peak_memory_bytes", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "calls", b"calls", "changed_paths", b"changed_paths", "commands", b"commands", "cpu_us", b"cpu_us", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "gap", b"gap", "has_ended", b"has_ended", "has_match", b"has_match", "has_notice", b"has_notice", "has_resumed", b"has_resumed", "has_unknown_changes", b"has_unknown_changes", "lacked_data", b"lacked_data", "lacked_lease", b"lacked_lease", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "origin_step", b"origin_step", "peak_memory_bytes", b"peak_memory_bytes", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "turns", b"turns", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__files_step: _TypeAlias = _typing.Literal["files_step"]  # noqa: Y015
     _WhichOneofArgType__files_step: _TypeAlias = _typing.Literal["_files_step", b"_files_step"]  # noqa: Y015

@@ -47,7 +47,8 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     """
     STEP_KIND_NOTICE: _StepKind.ValueType  # 6
     """A caller has got an error, because the last recovery could not be hidden. `message` says what
-    was lost. A recovery without such a step was hidden.
+    was lost, and `argv` has the beginning of the interrupted command as one text, if there was one.
+    A recovery without such a step was hidden.
     """
     STEP_KIND_SAVE: _StepKind.ValueType  # 7
     """With ON_NODE_LOSS_RESTORE: running programs or a helper command have changed files, and a call
@@ -77,7 +78,8 @@ the files and the time, but `argv` is only what that program claims.
 """
 STEP_KIND_NOTICE: StepKind.ValueType  # 6
 """A caller has got an error, because the last recovery could not be hidden. `message` says what
-was lost. A recovery without such a step was hidden.
+was lost, and `argv` has the beginning of the interrupted command as one text, if there was one.
+A recovery without such a step was hidden.
 """
 STEP_KIND_SAVE: StepKind.ValueType  # 7
 """With ON_NODE_LOSS_RESTORE: running programs or a helper command have changed files, and a call
@@ -180,6 +182,8 @@ class History(_message.Message):
     CLUSTER_FAULT_FIELD_NUMBER: _builtins.int
     RECOVERIES_FIELD_NUMBER: _builtins.int
     NOTICED_RECOVERIES_FIELD_NUMBER: _builtins.int
+    RESUMED_RECOVERIES_FIELD_NUMBER: _builtins.int
+    TURNS_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -215,7 +219,11 @@ class History(_message.Message):
     recoveries: _builtins.int
     """How often the sandbox was restored from its history."""
     noticed_recoveries: _builtins.int
-    """How many of these recoveries have failed a call with SANDBOX_RESTORED. The others were hidden."""
+    """How many of these recoveries have failed a call with SANDBOX_RESTORED, and were not resumed."""
+    resumed_recoveries: _builtins.int
+    """After how many of them an agent has continued its session. All other recoveries were hidden."""
+    turns: _builtins.int
+    """Number of steps that are turns."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the sandbox had at its last step."""
@@ -242,7 +250,10 @@ class History(_message.Message):
 
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Texts that AnnotateHistory has set, such as the name of a task."""
+        """Texts that AnnotateHistory has set, such as the name of a task. Three keys join the histories of
+        one trial: "attempt" counts from 1, "repeated_as" has the id of the last attempt, and in a
+        service or a verifier, "part_of" has the id of the agent's sandbox.
+        """
 
     @_builtins.property
     def parent(self) -> _sandbox_pb2.StepReference:
@@ -276,10 +287,12 @@ class History(_message.Message):
         cluster_fault: _builtins.str = ...,
         recoveries: _builtins.int = ...,
         noticed_recoveries: _builtins.int = ...,
+        resumed_recoveries: _builtins.int = ...,
+        turns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "parent", b"parent", "protection_lag", b"protection_lag", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "cluster_fault", b"cluster_fault", "commands", b"commands", "cpu_s", b"cpu_s", "create_time", b"create_time", "data_bytes", b"data_bytes", "duration_s", b"duration_s", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "metadata", b"metadata", "noticed_recoveries", b"noticed_recoveries", "parent", b"parent", "peak_memory_bytes", b"peak_memory_bytes", "protection_lag", b"protection_lag", "recoveries", b"recoveries", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "scores", b"scores", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "cluster_fault", b"cluster_fault", "commands", b"commands", "cpu_s", b"cpu_s", "create_time", b"create_time", "data_bytes", b"data_bytes", "duration_s", b"duration_s", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "metadata", b"metadata", "noticed_recoveries", b"noticed_recoveries", "parent", b"parent", "peak_memory_bytes", b"peak_memory_bytes", "protection_lag", b"protection_lag", "recoveries", b"recoveries", "resumed_recoveries", b"resumed_recoveries", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "scores", b"scores", "turns", b"turns", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_exit_code: _TypeAlias = _typing.Literal["last_exit_code"]  # noqa: Y015
     _WhichOneofArgType__last_exit_code: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code"]  # noqa: Y015
@@ -312,6 +325,8 @@ class Step(_message.Message):
     ADDED_BYTES_FIELD_NUMBER: _builtins.int
     PROGRAMS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    RESUMES_FIELD_NUMBER: _builtins.int
+    GENERATED_COUNT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Steps are numbered in the order in which they end. The numbers jump after a recovery."""
     kind: Global___StepKind.ValueType
@@ -347,6 +362,14 @@ class Step(_message.Message):
     reason: _builtins.str
     """Stable code for `message`: the reason of the error of a file operation, or SANDBOX_RESTORED for
     the start after the loss of a node. A command has its reason in `exit`.
+    """
+    resumes: _builtins.bool
+    """Whether this is a command that has continued an agent's session after a recovery, or a turn of
+    such a command.
+    """
+    generated_count: _builtins.int
+    """How many of the `changed_count` paths are generated, such as those in `__pycache__`. They come
+    last in `changed_paths`.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -399,10 +422,12 @@ class Step(_message.Message):
         added_bytes: _builtins.int = ...,
         programs: _abc.Iterable[_builtins.str] | None = ...,
         reason: _builtins.str = ...,
+        resumes: _builtins.bool = ...,
+        generated_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "exit", b"exit", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "programs", b"programs", "reason", b"reason", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "generated_count", b"generated_count", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "programs", b"programs", "reason", b"reason", "resumes", b"resumes", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -450,8 +475,9 @@ class ListHistoriesRequest(_message.Message):
     parentheses. The fields are scores.KEY, metadata.KEY, labels.KEY, sandbox_id, sandbox_name,
     image, create_time, update_time, expire_time, last_step, commands, failed_commands, gaps,
     last_exit_code, data_bytes, cpu_s, duration_s, peak_memory_bytes, parent.sandbox_id,
-    parent.step, cluster_fault, recoveries and noticed_recoveries. Texts and times (RFC 3339) are
-    JSON strings. Metadata and labels are compared as numbers with a number that has no quotes.
+    parent.step, cluster_fault, recoveries, noticed_recoveries, resumed_recoveries and turns. Texts
+    and times (RFC 3339) are JSON strings. Metadata and labels are compared as numbers with a number
+    that has no quotes.
     """
     order_by: _builtins.str
     """One of these fields, and optionally "desc". Histories without a value come last. Default:
@@ -601,6 +627,9 @@ class Statistics(_message.Message):
     MEAN_CPU_S_FIELD_NUMBER: _builtins.int
     HIDDEN_RECOVERIES_FIELD_NUMBER: _builtins.int
     NOTICED_RECOVERIES_FIELD_NUMBER: _builtins.int
+    RESUMED_RECOVERIES_FIELD_NUMBER: _builtins.int
+    REPEATS_FIELD_NUMBER: _builtins.int
+    DISTURBED_FIELD_NUMBER: _builtins.int
     histories: _builtins.int
     """Number of histories."""
     scored: _builtins.int
@@ -619,6 +648,12 @@ class Statistics(_message.Message):
     """Number of histories with `recoveries`, all of which were hidden."""
     noticed_recoveries: _builtins.int
     """Number of histories with `noticed_recoveries`."""
+    resumed_recoveries: _builtins.int
+    """Number of histories with `resumed_recoveries`, and without `noticed_recoveries`."""
+    repeats: _builtins.int
+    """Number of histories that repeat an earlier attempt: their metadata "attempt" is above 1."""
+    disturbed: _builtins.int
+    """Number of histories that have a `cluster_fault` or `recoveries`, or are such repeats."""
     def __init__(
         self,
         *,
@@ -631,10 +666,13 @@ class Statistics(_message.Message):
         mean_cpu_s: _builtins.float = ...,
         hidden_recoveries: _builtins.int = ...,
         noticed_recoveries: _builtins.int = ...,
+        resumed_recoveries: _builtins.int = ...,
+        repeats: _builtins.int = ...,
+        disturbed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "max_score", b"max_score", "mean_score", b"mean_score", "min_score", b"min_score"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "cluster_faults", b"cluster_faults", "hidden_recoveries", b"hidden_recoveries", "histories", b"histories", "max_score", b"max_score", "mean_cpu_s", b"mean_cpu_s", "mean_score", b"mean_score", "min_score", b"min_score", "noticed_recoveries", b"noticed_recoveries", "scored", b"scored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "cluster_faults", b"cluster_faults", "disturbed", b"disturbed", "hidden_recoveries", b"hidden_recoveries", "histories", b"histories", "max_score", b"max_score", "mean_cpu_s", b"mean_cpu_s", "mean_score", b"mean_score", "min_score", b"min_score", "noticed_recoveries", b"noticed_recoveries", "repeats", b"repeats", "resumed_recoveries", b"resumed_recoveries", "scored", b"scored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_score: _TypeAlias = _typing.Literal["max_score"]  # noqa: Y015
     _WhichOneofArgType__max_score: _TypeAlias = _typing.Literal["_max_score", b"_max_score"]  # noqa: Y015
@@ -955,6 +993,8 @@ class LabelCount(_message.Message):
     CLUSTER_FAULTS_FIELD_NUMBER: _builtins.int
     UPDATE_TIME_FIELD_NUMBER: _builtins.int
     MEAN_REWARD_FIELD_NUMBER: _builtins.int
+    TRIALS_FIELD_NUMBER: _builtins.int
+    DISTURBED_TRIALS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """Key of the label."""
     value: _builtins.str
@@ -965,6 +1005,10 @@ class LabelCount(_message.Message):
     """Number of these histories that have a `cluster_fault`."""
     mean_reward: _builtins.float
     """Mean of the score "reward". Not set if none of them has it."""
+    trials: _builtins.int
+    """Number of those that stand for a trial: they have neither "repeated_as" nor "part_of" as metadata."""
+    disturbed_trials: _builtins.int
+    """Number of these trials that count as `Statistics.disturbed`."""
     @_builtins.property
     def update_time(self) -> _timestamp_pb2.Timestamp:
         """When steps were last added to any of these histories."""
@@ -978,10 +1022,12 @@ class LabelCount(_message.Message):
         cluster_faults: _builtins.int = ...,
         update_time: _timestamp_pb2.Timestamp | None = ...,
         mean_reward: _builtins.float | None = ...,
+        trials: _builtins.int = ...,
+        disturbed_trials: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward", "mean_reward", b"mean_reward", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward", "cluster_faults", b"cluster_faults", "histories", b"histories", "key", b"key", "mean_reward", b"mean_reward", "update_time", b"update_time", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward", "cluster_faults", b"cluster_faults", "disturbed_trials", b"disturbed_trials", "histories", b"histories", "key", b"key", "mean_reward", b"mean_reward", "trials", b"trials", "update_time", b"update_time", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mean_reward: _TypeAlias = _typing.Literal["mean_reward"]  # noqa: Y015
     _WhichOneofArgType__mean_reward: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward"]  # noqa: Y015

@@ -214,6 +214,7 @@ class Project(_message.Message):
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
+    REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique name, up to 63 characters: a-z, 0-9 and "-"."""
     weight: _builtins.int
@@ -236,6 +237,8 @@ class Project(_message.Message):
     """
     on_node_loss: _builtins.str
     """The default of `SandboxSpec.on_node_loss` for new sandboxes: "lost" or "restore"."""
+    repeat_with_network: _builtins.bool
+    """Whether new sandboxes get `SandboxSpec.repeat_with_network`, unless their `reset` names it."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Limits for all its sandboxes together."""
@@ -280,10 +283,11 @@ class Project(_message.Message):
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
         on_node_loss: _builtins.str = ...,
+        repeat_with_network: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "history", b"history", "quota", b"quota", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "downloads", b"downloads", "history", b"history", "independent_regions", b"independent_regions", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "downloads", b"downloads", "history", b"history", "independent_regions", b"independent_regions", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "repeat_with_network", b"repeat_with_network", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -305,6 +309,7 @@ class CreateProjectRequest(_message.Message):
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
+    REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key, as in CreateSandboxRequest."""
     name: _builtins.str
@@ -321,6 +326,8 @@ class CreateProjectRequest(_message.Message):
     """As in Project."""
     on_node_loss: _builtins.str
     """As in Project. Default: "lost"."""
+    repeat_with_network: _builtins.bool
+    """As in Project."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Quota of the project."""
@@ -342,10 +349,11 @@ class CreateProjectRequest(_message.Message):
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
         on_node_loss: _builtins.str = ...,
+        repeat_with_network: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "repeat_with_network", b"repeat_with_network", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -442,6 +450,7 @@ class UpdateProjectRequest(_message.Message):
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
+    REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
@@ -458,6 +467,8 @@ class UpdateProjectRequest(_message.Message):
     """
     on_node_loss: _builtins.str
     """The new default for the loss of a node, as in Project. Empty does not change it."""
+    repeat_with_network: _builtins.bool
+    """As in Project. Not set: it does not change."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The limits to change."""
@@ -478,12 +489,15 @@ class UpdateProjectRequest(_message.Message):
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
         on_node_loss: _builtins.str = ...,
+        repeat_with_network: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "quota", b"quota"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network", "history", b"history", "quota", b"quota", "repeat_with_network", b"repeat_with_network"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network", "downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "repeat_with_network", b"repeat_with_network", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__repeat_with_network: _TypeAlias = _typing.Literal["repeat_with_network"]  # noqa: Y015
+    _WhichOneofArgType__repeat_with_network: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__repeat_with_network) -> _WhichOneofReturnType__repeat_with_network | None: ...
 
 Global___UpdateProjectRequest: _TypeAlias = UpdateProjectRequest  # noqa: Y015
 

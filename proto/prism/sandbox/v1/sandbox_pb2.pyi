@@ -2707,6 +2707,7 @@ class ExecStart(_message.Message):
     BUFFERED_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     RECEIVED_FIELD_NUMBER: _builtins.int
+    RESUMES_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
     request_id: _builtins.str
@@ -2773,6 +2774,10 @@ class ExecStart(_message.Message):
     restarts: _builtins.bool
     """With ON_NODE_LOSS_RESTORE: the command only keeps a container running, as `sleep infinity` does.
     It may start again after each recovery, and its loss is no error.
+    """
+    resumes: _builtins.bool
+    """Internal. The command continues the session of an agent, after an error with the metadata
+    `resumable`. The history then counts that recovery as resumed.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2847,10 +2852,11 @@ class ExecStart(_message.Message):
         buffered: _builtins.bool = ...,
         restarts: _builtins.bool = ...,
         received: Global___ReceivedOutput | None = ...,
+        resumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "received", b"received", "terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "buffered", b"buffered", "command", b"command", "cpu_time", b"cpu_time", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "received", b"received", "request_id", b"request_id", "restarts", b"restarts", "sandbox", b"sandbox", "session", b"session", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "buffered", b"buffered", "command", b"command", "cpu_time", b"cpu_time", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "received", b"received", "request_id", b"request_id", "restarts", b"restarts", "resumes", b"resumes", "sandbox", b"sandbox", "session", b"session", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
