@@ -37,6 +37,7 @@ from prism_agent.runtime.registry import ACCELERATORS, AUTO, RUNTIMES, runs_prog
 from prism_agent.storage.directory import DataDirectory
 from prism_contract import limits as common_limits
 from prism_contract.addresses import parse_address
+from prism_contract.egress import parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import generate_id, validate_name
 from prism_contract.rpc.tls import PeerRole
@@ -104,6 +105,9 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         object_store=parse_location(store, "--object-store") if store else None,
         on_exit=flags["on_exit"],
         egress=flags["egress"],
+        private_models=tuple(
+            parse_cidr(it, "--private-models") for it in flags["private_models"].split(",") if it
+        ),
         zram=flags["zram"],
         dns_servers=parse_dns_servers(flags["dns_servers"], "--dns-servers"),
         capacity=_to_capacity(flags),
@@ -306,6 +310,13 @@ def _read_node_id(data_dir: Path) -> str:
     "--egress",
     False,
     "Let sandboxes connect to other machines, as far as the rules of each one allow.",
+)
+@click.option(
+    "--private-models",
+    default="",
+    metavar="NETWORK,...",
+    help="Private networks or addresses that the option `model` of a sandbox may lead to, such as "
+    "10.0.0.0/24.  [default: only public addresses]",
 )
 @click.option(
     "--dns-servers",

@@ -51,7 +51,7 @@ _TARGETS: Final = frozenset(
     {
         "sandbox", "name", "node", "image", "volume", "exec_id", "signal", "port", "path",
         "source_path", "target_path", "target", "registry", "username", "control_node",
-        "raft_address", "token", "role", "project", "node_id", "snapshot", "save_as",
+        "raft_address", "token", "role", "project", "node_id", "snapshot", "save_as", "model",
     }
 )  # fmt: skip
 #: The request fields with nested messages that can contain targets.

@@ -41,7 +41,11 @@ _SKIPS_MAX: Final = 16
 
 
 def recover(
-    last: Checkpoint, finished: Sequence[Finished], loss: Loss, skipped: tuple[int, int] | None
+    last: Checkpoint,
+    finished: Sequence[Finished],
+    loss: Loss,
+    skipped: tuple[int, int] | None,
+    turn: int = 0,
 ) -> Checkpoint:
     """Return the checkpoint with which a sandbox begins on its next node.
 
@@ -50,10 +54,11 @@ def recover(
         finished: All known calls whose steps have the recovered files, the oldest first.
         loss: What these files lack, and the volatile state that the last step has recorded.
         skipped: The numbers of the steps that may have followed the last one.
+        turn: The number of the turn whose files are the recovered ones; 0 if there is none.
     """
     keys = {it.key for it in finished}
     calls = {it.key: it for it in (*last.in_doubt, *last.running) if it.key not in keys}
-    exposed = [it for it in calls.values() if it.exposure is not Exposure.NONE]
+    exposed = [_at_turn(it, turn) for it in calls.values() if it.exposure is not Exposure.NONE]
     # Such a call has a step from its second run, which nobody has compared with the first.
     exposed += (
         replace(it, exposure=Exposure.OVERTAKEN)
@@ -72,6 +77,13 @@ def recover(
         evicted_ms=max([last.evicted_ms, *(it.time_ms for it in finished[:-CALLS_KEPT_MAX])]),
         skipped=(*last.skipped, *filter(None, [skipped]))[-_SKIPS_MAX:],
     )
+
+
+def _at_turn(call: Call, turn: int) -> Call:
+    """Return a lost call, with the exposure TURN if its agent could go on from this turn."""
+    if call.exposure is Exposure.OVERLAP and 0 < call.first_turn <= turn:
+        return replace(call, exposure=Exposure.TURN)
+    return call
 
 
 class Ledger:
@@ -223,6 +235,14 @@ class Ledger:
         for other in self.running:
             if other != key:
                 self.expose(other, exposure)
+
+    def turn_begins(self, number: int) -> None:
+        """Record that the model is about to get a request, after the step with this number."""
+        self.output()
+        for key in self.running:
+            if not self.calls[key].first_turn:
+                self.calls[key] = replace(self.calls[key], first_turn=number)
+                self.version += 1
 
     def caught_up(self, key: int) -> None:
         """Record that a second run has begun with all that its caller had seen."""

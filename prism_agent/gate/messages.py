@@ -22,6 +22,7 @@ _OUTCOMES: Final = {
     Exposure.BACKGROUND: "no longer runs: start it again if you need it",
     Exposure.TERMINAL: "has lost its terminal, and its latest changes to files: open a new one",
     Exposure.RUNS: "was interrupted each time that it ran, and may be what ends its machines",
+    Exposure.TURN: "was interrupted, and the files are those of its last request to the model",
     Exposure.GAP: "has run, but its changes are lost: run it again",
     Exposure.OVERTAKEN: (
         "was interrupted, and has started again: do not rely on what it has printed so far"

@@ -50,6 +50,8 @@ class Exposure(IntEnum):
     OVERTAKEN = 9
     #: Only in a loss: its second run had other output.
     DIVERGED = 10
+    #: Only in a loss: just an overlap, and the recovered files are those of its last turn.
+    TURN = 11
 
 
 class Call(Struct, frozen=True, array_like=True):
@@ -61,6 +63,8 @@ class Call(Struct, frozen=True, array_like=True):
     exposure: Exposure = Exposure.NONE
     #: How often it may have been started.
     runs: int = 1
+    #: The step of the first request to the model while it ran; 0 if there was none.
+    first_turn: int = 0
 
     @property
     def is_logged(self) -> bool:
@@ -118,6 +122,11 @@ class Loss(Struct, frozen=True, omit_defaults=True):
     def has_call(self, key: int) -> bool:
         """Return whether the call with an idempotency key is among the lost ones."""
         return any(it.key == key for it in self.calls)
+
+    def is_resumable(self, key: int) -> bool:
+        """Return whether all that is lost is one command, which has the files of its last turn."""
+        own = tuple(it for it in self.calls if it.key == key and it.exposure is Exposure.TURN)
+        return bool(own) and self == Loss(calls=own)
 
 
 class Report(Struct, frozen=True):

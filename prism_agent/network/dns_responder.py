@@ -19,7 +19,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network.connection_log import DnsLog
 from prism_agent.network.parsers.dns_queries import Answer, Question
-from prism_agent.network.policy import PROXY_ADDRESS, Policy
+from prism_agent.network.policy import MODEL_ADDRESS, MODEL_GROUP, PROXY_ADDRESS, Policy
 from prism_agent.network.reasons import address_option, name_option, rule_of_name
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address, is_public
@@ -138,6 +138,8 @@ class DnsResponder:
         peer = self._find_peer(name)
         if peer is not None and question.is_internet:
             return Answer(addresses=[str(peer)] if wants_ipv4 else [], ttl_s=_PEER_TTL_S)
+        if self._policy.is_model(name) and question.is_internet:
+            return Answer(addresses=[str(MODEL_ADDRESS)] if wants_ipv4 else [], ttl_s=_TTL_MAX_S)
         if self._resolves_to_proxy(name) and question.is_internet:
             return Answer(addresses=[str(PROXY_ADDRESS)] if wants_ipv4 else [], ttl_s=_TTL_MAX_S)
         # Only plain names are allowed: a label can hold any byte, also an escaped dot, and such a
@@ -225,9 +227,13 @@ class DnsResponder:
         records = [] if answer.rrset is None else [_address_of(each) for each in answer.rrset]
         resolved = [each for each in records if each is not None]
         # The owner of a public name must not be able to point it at an internal address.
-        addresses = [each for each in resolved if self._policy.may_answer(each)][:_ADDRESSES_MAX]
+        is_model = self._policy.is_model(name)
+        is_allowed = self._policy.may_have_model if is_model else self._policy.may_answer
+        addresses = [each for each in resolved if is_allowed(each)][:_ADDRESSES_MAX]
         if not addresses:
-            if resolved:
+            if resolved and is_model:
+                self._log_refusal(name, detail="a private address needs --private-models")
+            elif resolved:
                 self._log_refusal(
                     name, address_option(resolved[0]), "the name has no public address"
                 )
@@ -240,6 +246,8 @@ class DnsResponder:
         public = [each for each in addresses if is_public(each)]
         if public:
             await self._open_firewall(groups, public)
+        if is_model and public != addresses:
+            await self._open_firewall([MODEL_GROUP], addresses)
         self._remember(question, addresses, ttl_s)
         return dns.rcode.NOERROR, addresses, ttl_s
 

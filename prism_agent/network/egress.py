@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -29,8 +29,9 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.downloads import Mode
-from prism_contract.egress import Address
+from prism_contract.egress import Address, Network
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.model_urls import parse_model_url
 from prism_contract.names import generate_id
 from prism_contract.threads import run_in_thread
 
@@ -106,6 +107,7 @@ class NetworkManager:
         cgroups: The cgroups of the sandboxes, if this machine has any.
         is_enabled: Whether new sandboxes can have a network.
         secret_proxy: Adds secrets to requests of sandboxes. The caller must run it.
+        model_networks: The private networks in which sandboxes may have their models.
     """
 
     def __init__(
@@ -115,7 +117,9 @@ class NetworkManager:
         cgroups: Cgroups | None = None,
         is_enabled: bool = False,
         secret_proxy: SecretProxy | None = None,
+        model_networks: Sequence[Network] = (),
     ) -> None:
+        self._model_networks = model_networks
         self._journal = journal
         self.dns_servers = dns_servers
         self._cgroups = cgroups
@@ -166,7 +170,7 @@ class NetworkManager:
             StartError: The network cannot be created. Call `remove` to remove its remains.
         """
         try:
-            network = _network_from_spec(spec)
+            network = _network_from_spec(spec, self._model_networks)
         except InvalidArgumentError as error:
             raise StartError(f"invalid network in the spec: {error}") from None
         await self.remove(record)
@@ -207,7 +211,7 @@ class NetworkManager:
     ) -> None:
         """Start the agent's services for a network: DNS and the proxy."""
         await self._start_dns(sandbox_id, network)
-        if download_mode(spec) is not Mode.DIRECT:
+        if spec.model or download_mode(spec) is not Mode.DIRECT:
             divert = partial(namespace.divert, policy.DIVERT_MARK, policy.PROXY_ADDRESS)
             await self._run_inside(sandbox_id, divert)
         await self._start_proxy(sandbox_id, network, spec)
@@ -336,7 +340,7 @@ class NetworkManager:
         sandbox_id = record.sandbox_id
         self.proxied_hosts.resize(sandbox_id, spec)
         active = self._active.get(sandbox_id)
-        wanted = _network_from_spec(spec)
+        wanted = _network_from_spec(spec, self._model_networks)
         if wanted is None or wanted.policy is None:
             return
         if (active is None or active.policy is None) and not self.status.ready:
@@ -412,7 +416,7 @@ class NetworkManager:
             process: Its first process.
         """
         try:
-            active = _network_from_spec(spec)
+            active = _network_from_spec(spec, self._model_networks)
             if active is None:
                 return
             active.cgroup = cgroup
@@ -522,7 +526,9 @@ class NetworkManager:
         return removed
 
 
-def _network_from_spec(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
+def _network_from_spec(
+    spec: sandbox_pb2.SandboxSpec, model_networks: Sequence[Network]
+) -> _ActiveNetwork | None:
     """Return the network that a spec asks for; None means that it asks for none.
 
     Raises:
@@ -530,6 +536,7 @@ def _network_from_spec(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
     """
     wanted = policy.with_downloads(policy.parse_policy(spec.network), download_mode(spec))
     wanted = policy.with_secret_hosts(wanted, hosts_of(spec))
+    wanted = policy.with_model(wanted, parse_model_url(spec.model), model_networks)
     is_private = spec.network.HasField("private")
     return _ActiveNetwork(wanted, is_private) if wanted is not None or is_private else None
 

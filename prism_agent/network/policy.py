@@ -28,6 +28,7 @@ from prism_contract.egress import (
     parse_ports,
 )
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.model_urls import ModelUrl
 
 Ports: TypeAlias = tuple[tuple[int, int], ...]
 
@@ -68,8 +69,15 @@ PROXY_ADDRESS: Final = IPv4Address("127.0.0.54")
 #: The ports on which the proxy listens. The rules rewrite the destination ports 443 and 80 to them,
 #: so that servers in the sandbox can still listen on 443 and 80.
 PROXY_PORTS: Final = {HTTPS_PORT: 2, HTTP_PORT: 3}
+#: The name of a sandbox's model resolves to this address, which no machine has. Virtual machines
+#: use 198.18.2.0/24.
+MODEL_ADDRESS: Final = IPv4Address("198.18.3.1")
+#: The port on which the proxy listens for the model.
+MODEL_PORT: Final = 4
+#: The model's group in `Policy.groups`, if the model has a name.
+MODEL_GROUP: Final = 0
 #: The agent marks the connections that it opens for this proxy. Programs in sandboxes cannot do so.
-#: Only `PROXY_MARK` allows connections to the hosts of secrets.
+#: Only `PROXY_MARK` allows connections to the hosts of secrets, and to the model.
 PROXY_MARK: Final = 0x7072_6978
 #: The mark of connections for downloads, which does not open the hosts of secrets.
 DOWNLOAD_MARK: Final = PROXY_MARK + 1
@@ -93,7 +101,8 @@ class Traffic:
 
     protocol: str
     ports: Ports
-    #: Whether only the proxy for secrets may send this traffic.
+    #: Whether only the proxy may send this traffic: to the model's port, or without ports to the
+    #: HTTPS port of a secret's host.
     is_proxied: bool = False
 
     def has_tcp(self, port: int) -> bool:
@@ -105,7 +114,8 @@ class Traffic:
         """Return the nftables expression that matches this traffic."""
         if self.is_proxied:
             marks = f"{PROXY_MARK}, {PROXY_MARK | TUNNEL_BIT}, {CHECK_MARK}"
-            return f"meta mark {{ {marks} }} tcp dport {HTTPS_PORT}"
+            port = self.ports[0][0] if self.ports else HTTPS_PORT
+            return f"meta mark {{ {marks} }} tcp dport {port}"
         if not self.ports:
             return f"meta l4proto {self.protocol}"
         ports = ", ".join(
@@ -137,6 +147,19 @@ class Policy:
     downloads: Mode = Mode.DIRECT
     #: Whether this is a replay without rules, which may get the recorded responses of all hosts.
     replays_all: bool = False
+    #: The model, which programs reach only through the proxy. It is also in `rules` or `names`.
+    model: ModelUrl | None = None
+    #: The private networks in which the operator allows models.
+    model_networks: tuple[Network, ...] = ()
+
+    def is_model(self, name: str) -> bool:
+        """Return whether a lower-case name is that of the model."""
+        return self.model is not None and self.model.host == name
+
+    def may_have_model(self, address: Address) -> bool:
+        """Return whether the operator allows a model at an address."""
+        parts = (part for each in self.model_networks for part in allowed_networks(each))
+        return is_public(address) or any(address in part for part in parts)
 
     def may_download(self, name: str, port: int) -> bool:
         """Return whether a rule for names allows a TCP port of a host."""
@@ -221,6 +244,39 @@ def with_secret_hosts(policy: Policy | None, hosts: Collection[str]) -> Policy |
     )
 
 
+def with_model(
+    policy: Policy | None, model: ModelUrl | None, networks: Sequence[Network]
+) -> Policy | None:
+    """Return a policy that also lets the proxy connect to a model. Call this last.
+
+    Args:
+        policy: The other destinations.
+        model: The model, if the sandbox has one.
+        networks: As in `Policy.model_networks`.
+
+    Raises:
+        InvalidArgumentError: The sandbox cannot have this model.
+    """
+    if model is None:
+        return policy
+    policy = replace(policy or Policy(), model=model, model_networks=(*networks,))
+    if policy.downloads is Mode.REPLAY:
+        raise InvalidArgumentError("model: a sandbox that replays a recording has no network")
+    if model.host in policy.secret_hosts and not (model.is_tls and model.port == HTTPS_PORT):
+        raise InvalidArgumentError(f"model: a secret is sent only to https://{model.host}:443")
+    # Its rule is the first one, so that it keeps its place when rules are added.
+    traffic = Traffic("tcp", ((model.port, model.port),), is_proxied=True)
+    if model.address is None:
+        names = ((model.host, MODEL_GROUP), *((name, n + 1) for name, n in policy.names))
+        return replace(policy, names=names, groups=(traffic, *policy.groups))
+    if not policy.may_have_model(model.address):
+        raise InvalidArgumentError(
+            f"model: {model.host} is not a public address: an operator must allow it with "
+            "prism-agent --private-models"
+        )
+    return replace(policy, rules=(Rule(IPv4Network(model.address), traffic), *policy.rules))
+
+
 def with_downloads(policy: Policy | None, mode: Mode) -> Policy | None:
     """Return the policy with a download mode. A replay gets a policy even without a network."""
     if policy is None and mode is Mode.REPLAY:
@@ -285,8 +341,10 @@ def rules(
     if peers:
         lines += _private_network(peers)
     lines.append(_dns_limit())
-    if policy.secret_hosts or policy.downloads is not Mode.DIRECT:
+    if policy.secret_hosts or policy.model or policy.downloads is not Mode.DIRECT:
         lines += (_proxy_ports if rewrites else _transparent_ports)(policy.downloads)
+    if policy.model:
+        lines += _model_port(policy.model, rewrites=rewrites)
     return "\n".join(lines) + "\n"
 
 
@@ -298,6 +356,8 @@ def _output(policy: Policy) -> Iterator[str]:
         for version in (4, 6):
             flow = f"{_field(version)} . udp sport . udp dport"
             yield f"{flow} @flows_ipv{version} {_keep_flow(version)} accept"
+    if policy.model:  # `_model_port` then leads these packets to the proxy
+        yield f"{_FROM_PROGRAM} {_to_model(policy.model)} accept"
     for rule in policy.rules:
         parts = ", ".join(str(part) for part in allowed_networks(rule.network))
         yield from _accept(f"{_field(rule.network.version)} {{ {parts} }}", rule.traffic)
@@ -364,6 +424,25 @@ def _transparent_ports(downloads: Mode) -> Iterator[str]:
         if downloads in (Mode.CACHE, Mode.RECORD):
             yield f"add rule {divert} {_FROM_PROGRAM} tcp dport {port} meta mark set {DIVERT_MARK}"
             yield f"{rule} meta mark {DIVERT_MARK} tproxy to :{own}"
+
+
+def _to_model(model: ModelUrl) -> str:
+    return f"ip daddr {model.address or MODEL_ADDRESS} tcp dport {model.port}"
+
+
+def _model_port(model: ModelUrl, *, rewrites: bool) -> Iterator[str]:
+    """Yield rules that lead connections to the model to the proxy, before those for downloads."""
+    match = _to_model(model)
+    divert = f"insert rule inet prism divert {_FROM_PROGRAM} {match}"
+    yield f"insert rule {_INPUT} iifname != lo tcp dport {MODEL_PORT} drop"
+    if rewrites:
+        yield f"{divert} tcp dport set {MODEL_PORT} meta mark set {DIVERT_MARK}"
+        reply = f"oifname lo tcp sport {MODEL_PORT}"
+        yield f"add rule inet prism proxy {reply} tcp sport set {model.port}"
+    else:
+        yield f"{divert} meta mark set {DIVERT_MARK}"
+        diverted = f"iifname lo meta mark {DIVERT_MARK} {match}"
+        yield f"insert rule inet prism proxy {diverted} tproxy ip to :{MODEL_PORT} accept"
 
 
 def _private_network(peers: str) -> Iterator[str]:

@@ -1,9 +1,10 @@
 """Connects the proxy with the networks of sandboxes (docs/adr/0084 and 0154).
 
 In a sandbox, the names of hosts with secrets resolve to the proxy. If the proxy serves the
-downloads, it gets all connections to the HTTP and HTTPS ports. The proxy connects to the hosts from
-the sandbox's network, so the sandbox's firewall rules and relay apply to these connections too.
-That is also true if they pass the operator's HTTP proxy.
+downloads, it gets all connections to the HTTP and HTTPS ports. It also gets those to the sandbox's
+model (docs/adr/0265). The proxy connects to the hosts from the sandbox's network, so the sandbox's
+firewall rules and relay apply to these connections too. That is also true if they pass the
+operator's HTTP proxy.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from ipaddress import ip_address
@@ -28,6 +29,7 @@ from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
 from prism_agent.network.policy import (
     DOWNLOAD_MARK,
+    MODEL_PORT,
     PROXY_ADDRESS,
     PROXY_MARK,
     PROXY_PORTS,
@@ -36,11 +38,12 @@ from prism_agent.network.policy import (
 )
 from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
-from prism_agent.network.proxy.manager import ProxiedSandbox, SecretProxy
+from prism_agent.network.proxy.manager import ProxiedModel, ProxiedSandbox, SecretProxy
 from prism_agent.turns import run_for
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address, is_public
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
+from prism_contract.model_urls import ModelUrl
 from prism_contract.threads import run_in_thread
 
 #: Connections of programs that wait until the proxy accepts them.
@@ -144,7 +147,7 @@ class ProxiedHosts:
         spec: sandbox_pb2.SandboxSpec,
         policy: Policy,
     ) -> None:
-        """Let the proxy serve a sandbox, if the sandbox has secret hosts or shares downloads.
+        """Let the proxy serve a sandbox, if it has secret hosts or a model, or shares downloads.
 
         Args:
             sandbox_id: The sandbox. Its DNS server must run.
@@ -158,20 +161,30 @@ class ProxiedHosts:
         """
         hosts = hosts_of(spec)
         mode = policy.downloads
-        if not hosts and mode is Mode.DIRECT:
+        url = policy.model
+        if not hosts and url is None and mode is Mode.DIRECT:
             return
         # Imported here, because most agents never need it.
         from prism_agent.network.proxy import authority
 
         names = list(hosts)
+        if url is not None and url.is_tls and url.host not in hosts:
+            names.append(url.host)
         valid_for = names if mode is Mode.DIRECT else []
         issuer = await run_in_thread(authority.open_authority, directory, valid_for)
         certificate = await run_in_thread(authority.issue, issuer, names) if names else b""
         downloads = None
+        model = None
+        is_diverted = mode in (Mode.CACHE, Mode.RECORD)
+        listen = partial(self._listen, sandbox_id, is_diverted=is_diverted)
         with contextlib.ExitStack() as undo:
-            listener = undo.enter_context(await self._listen(sandbox_id, mode, HTTPS_PORT))
+            listener = undo.enter_context(await listen(PROXY_PORTS[HTTPS_PORT]))
+            if url is not None:
+                own = undo.enter_context(await listen(MODEL_PORT, is_diverted=True))
+                dial_model = partial(self._dial_model, sandbox_id, project, directory, url)
+                model = ProxiedModel(url, own, dial_model)
             if mode is not Mode.DIRECT and self.store is not None:
-                plain = await self._listen(sandbox_id, mode, HTTP_PORT)
+                plain = await listen(PROXY_PORTS[HTTP_PORT])
                 issue = partial(authority.issue, issuer)
                 downloads = _Downloads(sandbox_id, policy, self.store, mode, plain, issue, project)
                 self._downloads[sandbox_id] = downloads
@@ -186,6 +199,7 @@ class ProxiedHosts:
             hosts=hosts,
             dial=dial,
             downloads=downloads,
+            model=model,
         )
         self._proxy.add(sandbox_id, served)
 
@@ -210,8 +224,7 @@ class ProxiedHosts:
             await downloads.store.remove(sandbox_id)
             self._downloads.pop(sandbox_id, None)
 
-    async def _listen(self, sandbox_id: str, mode: Mode, port: int) -> socket.socket:
-        is_diverted = mode in (Mode.CACHE, Mode.RECORD)
+    async def _listen(self, sandbox_id: str, port: int, *, is_diverted: bool) -> socket.socket:
         family = socket.AF_INET6 if is_diverted and has_ipv6() else socket.AF_INET
         listener = await self._open_socket(sandbox_id, family)
         try:
@@ -223,7 +236,7 @@ class ProxiedHosts:
             # The proxy must respond from the addresses of the hosts.
             if is_diverted or not tools.can_rewrite_packets():
                 listener.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
-            listener.bind(("" if is_diverted else str(PROXY_ADDRESS), PROXY_PORTS[port]))
+            listener.bind(("" if is_diverted else str(PROXY_ADDRESS), port))
             listener.listen(_BACKLOG)
         except BaseException:
             listener.close()
@@ -270,6 +283,29 @@ class ProxiedHosts:
         elif downloads and address and not address.is_loopback:
             addresses = [address]
         mark = PROXY_MARK if has_secret else DOWNLOAD_MARK
+        return await self._connect(sandbox_id, project, directory, host, port, addresses, mark)
+
+    async def _dial_model(
+        self, sandbox_id: str, project: str, directory: Path, url: ModelUrl
+    ) -> socket.socket:
+        """Like `_dial`, for the model of a sandbox."""
+        host = url.host
+        found = [url.address] if url.address else await self._dns_servers.resolve(sandbox_id, host)
+        return await self._connect(
+            sandbox_id, project, directory, host, url.port, found, PROXY_MARK
+        )
+
+    async def _connect(
+        self,
+        sandbox_id: str,
+        project: str,
+        directory: Path,
+        host: str,
+        port: int,
+        addresses: Sequence[Address],
+        mark: int,
+    ) -> socket.socket:
+        """Return a connection to the first address of a host that answers. Raises an OSError."""
         failure = OSError(0, "its name has no address that the sandbox may reach")
         for each in addresses[:_ADDRESSES_MAX]:
             family = socket.AF_INET if each.version == 4 else socket.AF_INET6

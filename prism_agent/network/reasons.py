@@ -91,6 +91,8 @@ def rule_of_name(policy: Policy, name: str) -> str:
 
 
 def _rule(target: str, is_name: bool, traffic: Traffic) -> Rule:
+    if traffic.is_proxied and traffic.ports:
+        return Rule("--model", target, is_name, "tcp", traffic.ports, is_proxied=True)
     if traffic.is_proxied:
         return Rule("--secret", target, True, "tcp", ((HTTPS_PORT, HTTPS_PORT),), is_proxied=True)
     transport = traffic.protocol if traffic.protocol in _TRANSPORTS.values() else ""

@@ -101,7 +101,7 @@ def _write_rules(directory: Path, rules: Sequence[Rule]) -> None:
         ip_address(rule.target).packed.ljust(16, b"\0")
         for rule in rules
         if not rule.is_name and "/" not in rule.target
-    ]
+    ][:RULES_MAX]  # the control plane refuses more
     data = _OWN.pack(b"".join(own), len(own)) + msgspec.msgpack.encode(rules)
     # In place, because the connector has the file open.
     file = os.open(directory / RULES_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -83,6 +83,7 @@ async def prepare_machine(
         cgroups,
         settings.egress,
         secret_proxy,
+        settings.private_models,
     )
     image = await run_in_thread(load_host_image, data.path / "image")
     runtimes = await runtime_registry.probe(

@@ -278,6 +278,7 @@ class AgentParts:
         downloads = self._open_downloads(machine, cluster_images)
         histories = sandboxes.access.histories
         machine.secret_proxy.before_sending = histories.before_sending
+        machine.secret_proxy.begin_turn = histories.begin_turn
         opener = StepOpener(histories, snapshots, images)
         steps = StepSnapshots(histories.logs, opener, snapshots, cluster_images.find_from_thread)
         fetcher.steps = steps

@@ -12,6 +12,7 @@ from prism_agent.linux.capacity import CapacityFlags
 from prism_agent.runtime.base import VmSettings
 from prism_contract import limits
 from prism_contract.addresses import Address, parse_address
+from prism_contract.egress import Network
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_labels
 from prism_contract.numerals import parse_decimal, parse_integer
@@ -42,6 +43,8 @@ class Settings:
     capacity: CapacityFlags = field(default_factory=CapacityFlags)
     #: Whether sandboxes can have a network.
     egress: bool = False
+    #: The private networks in which sandboxes may have their models.
+    private_models: tuple[Network, ...] = ()
     #: Whether to make swap space for the memory of idle sandboxes.
     zram: bool = False
     #: DNS servers that resolve names for sandboxes; empty means those in /etc/resolv.conf.

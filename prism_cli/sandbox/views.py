@@ -168,7 +168,9 @@ def info_rows(
     if spec.network.mode == pb.NETWORK_MODE_EGRESS:
         lines += titled_lines("Allowed network", describe_network(spec.network))
     elif not spec.network.HasField("private"):
-        lines.append(("Network", "none"))
+        lines.append(("Network", "only the model" if spec.model else "none"))
+    if spec.model:
+        lines.append(("Model", spec.model))
     if spec.on_node_loss == pb.ON_NODE_LOSS_RESCHEDULE:
         lines.append(("On node loss", f"reschedule, without its files (epoch {sandbox.epoch})"))
     elif spec.on_node_loss == pb.ON_NODE_LOSS_RESTORE:

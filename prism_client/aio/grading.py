@@ -42,7 +42,7 @@ _HEADERS_BYTES_MAX: Final = 32 * MIB
 #: Settings that a grader does not inherit: they would connect it to the model's sandbox or to the
 #: network, or start it without the submitted files.
 _NOT_INHERITED: Final = (
-    "network", "downloads", "volumes", "secrets", "on_node_loss", "on_preemption",
+    "network", "downloads", "volumes", "secrets", "model", "on_node_loss", "on_preemption",
 )  # fmt: skip
 #: The errors for a grader whose snapshot was looked up only at its start, by the cause.
 _SNAPSHOT_ERRORS: Final = {

@@ -220,6 +220,7 @@ _DEFAULTS: Final[dict[str, list[object]]] = {
     "on_preemption": ["keep"], "priority": [0, "normal"],
     "privileged": [False], "start_command": [False], "wake_on_request": [False],
     "allow": [[], ()], "allow_dns": [[], ()], "network": ["none"], "repeat_with_network": [False],
+    "model": [""],
 }  # fmt: skip
 
 

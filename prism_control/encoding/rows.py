@@ -144,6 +144,7 @@ def spec_proto(spec: Spec) -> sandbox_pb2.SandboxSpec:
         ],
         devices=dict(spec.devices),
         downloads=without_owner(spec.downloads),
+        model=spec.model,
         privileged=spec.privileged,
         history=duration(spec.history_ms),
     )

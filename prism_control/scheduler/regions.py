@@ -87,7 +87,7 @@ class Candidate(NamedTuple):
 def needs_of(spec: Spec) -> Needs:
     """Return what a sandbox needs."""
     has_images = spec.image != HOST_IMAGE or bool(spec.image_mounts)
-    features = (spec.runtime, spec.egress and _EGRESS, has_images and _IMAGES)
+    features = (spec.runtime, (spec.egress or spec.model) and _EGRESS, has_images and _IMAGES)
     return Needs(frozenset(each for each in features if each), _amounts(needed_resources(spec)))
 
 

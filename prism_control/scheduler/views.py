@@ -129,7 +129,7 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
     """Return the shape of a sandbox of a project."""
     selector = spec.node_selector
     is_replay = spec.downloads and owned_downloads(spec.downloads).mode is Mode.REPLAY
-    if spec.egress is not None or is_replay or any(use.hosts for use in spec.secrets):
+    if spec.egress is not None or spec.model or is_replay or any(use.hosts for use in spec.secrets):
         selector = (*selector, (EGRESS_LABEL, EGRESS_READY))
     if spec.private is not None:
         selector = (*selector, (PRIVATE_NETWORKS_LABEL, ""))

@@ -27,7 +27,7 @@ def with_rules(egress: Egress | None, added: Egress) -> Egress:
 def check_egress(tables: Tables, row: SandboxRow, egress: Egress) -> Refused | None:
     """Return why a sandbox cannot get these rules; None if it can."""
     for what, field, count, maximum in (
-        ("addresses", "add_allow", len(egress.rules), RULES_MAX),
+        ("addresses", "add_allow", len(egress.rules) + bool(row.spec.model), RULES_MAX),
         ("names", "add_allow_dns", len(egress.names), NAMES_MAX),
     ):
         if count > maximum:
@@ -66,7 +66,7 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str | None:
     if mode is not Mode.DIRECT:
         # Programs get the certificate of the proxy only when they start.
         return f"its `--downloads` need a restart: {restart}"
-    has_namespace = spec.private is not None or any(use.hosts for use in spec.secrets)
+    has_namespace = spec.private or spec.model or any(use.hosts for use in spec.secrets)
     if has_namespace or any(
         each.name == row.runtime and Capability.LIVE_NETWORK in each.capabilities
         for each in node.runtimes

@@ -143,7 +143,7 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str | None:
     if not all(can_resume(memory_formats.get(row.runtime, ""), row.memory_format) for row in saved):
         return "the target node cannot run the saved programs"
     # A stopped sandbox can get its first network after the planner has chosen the target.
-    has_network = any(row.spec.egress is not None for row in bundle.sandboxes)
+    has_network = any(row.spec.egress is not None or row.spec.model for row in bundle.sandboxes)
     if has_network and (EGRESS_LABEL, EGRESS_READY) not in target.labels:
         return "the target node offers no networks"
     if bundle.disk_bytes > tables.placed.free(target, kept).disk_bytes:

@@ -211,6 +211,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
         snapshot_id: The `SavedRow.id` that the first `image_object` must have; empty means any.
         lost_programs: The `SavedRow.programs` of `image_object`, unless they are resumed.
         unprotected_reason: Why it is not restorable, although that is the default.
+        model: As in prism.sandbox.v1.SandboxSpec. It needs a node that offers networks.
     """
 
     image: str
@@ -243,6 +244,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     snapshot_id: str = ""
     lost_programs: tuple[str, ...] = ()
     unprotected_reason: str = ""
+    model: str = ""
 
     @property
     def reschedules(self) -> bool:

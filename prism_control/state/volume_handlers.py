@@ -285,6 +285,7 @@ def _placement_requirements(spec: Spec) -> Spec:
         devices=spec.devices,
         egress=None if spec.egress is None else Egress(),
         privileged=spec.privileged,
+        model=spec.model,
     )
 
 

@@ -202,6 +202,7 @@ async def test_a_grader_shares_nothing_with_the_model_or_the_world(
         """The node has no networks, so it would refuse a grader that inherits this."""
         snapshot = await get_snapshot(*arguments)
         snapshot.spec.network.CopyFrom(parse_network(["203.0.113.1:443"], []))
+        snapshot.spec.model = "https://api.example.com"
         return snapshot
 
     monkeypatch.setattr(grading, "get_snapshot", with_network)

@@ -6,11 +6,12 @@ Beside its steps, a restorable sandbox has a second stream. Each of its records 
 
 import shlex
 from collections.abc import Container, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from google.protobuf.message import DecodeError, Message
 from prism.agent.v1 import calls_pb2 as pb
+from prism.history.v1 import history_pb2
 
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogReader, LogWriter
@@ -31,6 +32,9 @@ from prism_daemon_base.programs import limit_programs
 
 _Message = TypeVar("_Message", bound=Message)
 _Struct = TypeVar("_Struct", Checkpoint, Loss)
+
+#: How many of the last steps a recovery reads to find a turn. With more, nothing is resumed.
+_TURN_STEPS_MAX: Final = 8
 
 
 def stream_of_calls(stream: str) -> str:
@@ -114,17 +118,33 @@ def find_calls(
         has_gap=bool(lost),
         has_connections=last.has_connections and not has_final_files,
     )
-    for record in read_records(log, entries[-1:]):
+    first_turn = min((it.first_turn for it in last.running if it.first_turn), default=0)
+    turn = _last_turn(log, [it for it in kept[-_TURN_STEPS_MAX:] if 0 < first_turn <= it.number])
+    for record in read_records(log, [*turn, *entries[-1:]]):
         loss |= _decode(Loss, record.losses, Loss(has_gap=True))
     skipped = None
     if entries and not entries[-1].flags & segment.END:
         skipped = entries[-1].number + 1, entries[-1].number + 1 + UNCOPIED_STEPS_MAX
     finished = [*first.finished, *(_finished(it) for it in kept if it.call)]
     epochs = (it.restored_epoch for it in read_records(log, kept[-1:]))
+    checkpoint = recover(last, finished, loss, skipped, turn[0].number if turn else 0)
     return pb.Calls(
-        checkpoint=msgspec.msgpack.encode(recover(last, finished, loss, skipped)),
+        checkpoint=msgspec.msgpack.encode(checkpoint),
         restored_epoch=min(max((earlier.restored_epoch, *epochs)), AMOUNT_MAX),
     )
+
+
+def _last_turn(log: LogReader, entries: Sequence[Entry]) -> list[Entry]:
+    """Return the last turn among some steps, unless a later one has other files."""
+    for entry in reversed(entries):
+        if not entry.flags & segment.HAS_FILES or entry.flags & segment.IS_CUT:
+            break
+        kinds = [parse_step(it).kind for it in read_records(log, [entry])]
+        if kinds == [history_pb2.STEP_KIND_TURN]:
+            return [entry]
+        if entry.flags & segment.HAS_CHANGES:
+            break
+    return []
 
 
 def _calls_of_gaps(log: LogReader, lost: Sequence[Entry]) -> tuple[Call, ...]:

@@ -1,7 +1,8 @@
 """The certificates with which the proxy answers for hosts.
 
 Each sandbox has its own certificate authority, which only this sandbox trusts. Unless the proxy
-serves the sandbox's downloads, the authority is valid only for the hosts of its secrets.
+serves the sandbox's downloads, the authority is valid only for the hosts of its secrets and of its
+model.
 """
 
 import contextlib

@@ -36,6 +36,8 @@ class Serve(Struct, frozen=True, array_like=True, tag=2):
         mode: How the downloads from other hosts are served.
         port: The port to which programs have connected. The message for HTTPS comes first, and ends
             the existing connections of the sandbox.
+        model: If set, the socket is only for the model with this host. It has TLS if there is a
+            certificate.
     """
 
     sandbox_id: str
@@ -43,6 +45,12 @@ class Serve(Struct, frozen=True, array_like=True, tag=2):
     hosts: dict[str, list[str]]
     mode: Mode = Mode.DIRECT
     port: int = HTTPS_PORT
+    model: str = ""
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether the connections have TLS."""
+        return bool(self.certificate) if self.model else self.port == HTTPS_PORT
 
     def __repr__(self) -> str:
         """Return a text without the key."""
@@ -71,6 +79,20 @@ class Connect(Struct, frozen=True, array_like=True, tag=4):
     port: int = HTTPS_PORT
     #: Whether the proxy sends only its own downloads on it, which change nothing.
     only_downloads: bool = False
+    #: Whether to connect to the model of the sandbox, whatever `host` and `port` say.
+    to_model: bool = False
+
+
+class Turn(Struct, frozen=True, array_like=True, tag=10):
+    """To the agent: answer when a request may go to the model of a sandbox."""
+
+    number: int
+    sandbox_id: str
+    host: str
+    port: int
+    method: str
+    #: Without the query, which can have a key.
+    path: str
 
 
 class Admit(Struct, frozen=True, array_like=True, tag=6):
@@ -121,7 +143,7 @@ class Connected(Struct, frozen=True, array_like=True, tag=5):
 
 
 Message: TypeAlias = (
-    PutSecret | Serve | Limit | Forget | Connect | Connected | Admit | OpenLink | Note
+    PutSecret | Serve | Limit | Forget | Connect | Connected | Admit | OpenLink | Note | Turn
 )
 
 _decoder: Final = msgspec.msgpack.Decoder(Message)

@@ -382,6 +382,33 @@ class Exchange:
             await self._program.send(h11.EndOfMessage())
 
 
+class ModelExchange(Exchange):
+    """Serves one connection to the model of a sandbox (docs/adr/0265).
+
+    Args:
+        begin_turn: Takes the method and the path of a request, and returns when the model may get
+            the request. Raises RefusedError if it may not.
+    """
+
+    def __init__(
+        self,
+        program: HttpStream,
+        host: str,
+        secrets: Callable[[], Sequence[HeaderSecret]],
+        connect: Connect,
+        port: int,
+        begin_turn: Callable[[bytes, bytes], Awaitable[None]],
+    ) -> None:
+        super().__init__(program, host, secrets, connect, port)
+        self._begin_turn = begin_turn
+
+    async def _answer(self, request: h11.Request) -> bool:
+        if (b"upgrade", b"websocket") in ((name, it.lower()) for name, it in request.headers):
+            raise RefusedError(426, "a WebSocket would hide the turns of the agent: use HTTP")
+        await self._begin_turn(request.method, request.target.partition(b"?")[0])
+        return await super()._answer(request)
+
+
 def _hide(
     headers: Sequence[tuple[bytes, bytes]], redaction: Redaction
 ) -> list[tuple[bytes, bytes]]:

@@ -11,7 +11,7 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from prism_agent.linux.project_processes import charged
 from prism_agent.network.proxy.control_channel import (
@@ -25,6 +25,7 @@ from prism_agent.network.proxy.control_channel import (
     OpenLink,
     PutSecret,
     Serve,
+    Turn,
 )
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.paths import python_environment
@@ -32,6 +33,7 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Mode
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB, project_limit
+from prism_contract.model_urls import ModelUrl
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.cancellation import raise_if_cancelled
 from prism_daemon_base.helper_log import HelperLog
@@ -40,6 +42,8 @@ logger = logging.getLogger(__name__)
 
 #: Opens a connection from the network of a sandbox to a host and a port.
 Dial: TypeAlias = Callable[[str, int], Awaitable[socket.socket]]
+#: Takes the id of a sandbox, and the method and the path of a request. Raises a PrismError.
+BeginTurn: TypeAlias = Callable[[str, str, str], Awaitable[None]]
 
 #: Pause before a proxy is started again, unless it has ended because it was idle.
 _RESTART_DELAY_S: Final = 1.0
@@ -73,15 +77,28 @@ class Downloads(Protocol):
         """Log a note of the proxy: a request was not recorded, or a program rejected TLS."""
 
 
+class ProxiedModel(NamedTuple):
+    """The model of one sandbox.
+
+    Attributes:
+        listener: A listening socket in the sandbox's network. The proxy owns it.
+        dial: Opens a connection to the model from that network.
+    """
+
+    url: ModelUrl
+    listener: socket.socket
+    dial: Callable[[], Awaitable[socket.socket]]
+
+
 @dataclass(slots=True)
 class ProxiedSandbox:
-    """A sandbox that has secrets for hosts, or shares downloads.
+    """A sandbox that has secrets for hosts or a model, or shares downloads.
 
     Attributes:
         project: Its project; empty means the default one.
         memory_bytes: Its memory limit.
         listener: A listening socket for HTTPS in its network. It belongs to the proxy.
-        certificate: Key and certificate for all hosts with secrets.
+        certificate: Key and certificate for all hosts with secrets, and for the model.
         hosts: Names of secrets by the names of the hosts that get them.
         dial: Opens a connection from its network to a host, if its rules allow that.
         downloads: Serves its downloads. If None, only requests to hosts with secrets use the proxy.
@@ -94,6 +111,7 @@ class ProxiedSandbox:
     hosts: Mapping[str, Sequence[str]]
     dial: Dial
     downloads: Downloads | None = None
+    model: ProxiedModel | None = None
 
 
 class SecretProxy:
@@ -111,6 +129,8 @@ class SecretProxy:
         self._to_start = asyncio.Queue[str]()
         #: Awaited with the id of a sandbox before it gets a connection that is not a download.
         self.before_sending: Callable[[str], Awaitable[None]] = lambda _: asyncio.sleep(0)
+        #: Awaited before a request goes to the model of a sandbox.
+        self.begin_turn: BeginTurn = lambda *_: asyncio.sleep(0)
 
     def add(self, sandbox_id: str, served: ProxiedSandbox) -> None:
         """Serve the requests of a sandbox."""
@@ -118,7 +138,7 @@ class SecretProxy:
         project = served.project
         if project not in self._by_project:
             self._by_project[project] = _ProjectProxy(
-                project, self.store, self._has_room, self._before_sending
+                project, self.store, self._has_room, self._before_sending, self._begin_turn
             )
             self._to_start.put_nowait(project)
         proxy = self._by_sandbox[sandbox_id] = self._by_project[project]
@@ -141,6 +161,9 @@ class SecretProxy:
 
     async def _before_sending(self, sandbox_id: str) -> None:
         await self.before_sending(sandbox_id)
+
+    async def _begin_turn(self, sandbox_id: str, method: str, path: str) -> None:
+        await self.begin_turn(sandbox_id, method, path)
 
     def _put_secret(self, name: str) -> None:
         for proxy in self._by_project.values():
@@ -179,11 +202,13 @@ class _ProjectProxy:
         store: SecretStore,
         has_room: Callable[[int], bool],
         before_sending: Callable[[str], Awaitable[None]],
+        begin_turn: BeginTurn,
     ) -> None:
         self._project = project
         self._store = store
         self._has_room = has_room
         self._before_sending = before_sending
+        self._begin_turn = begin_turn
         self._served: dict[str, ProxiedSandbox] = {}
         #: The tasks in which the agent serves requests of the process.
         self.requests: set[asyncio.Task[None]] = set()
@@ -214,6 +239,8 @@ class _ProjectProxy:
         served.listener.close()
         if served.downloads is not None:
             served.downloads.listener.close()
+        if served.model is not None:
+            served.model.listener.close()
         self._new_secrets.update(*served.hosts.values())
         self._new_limits.discard(sandbox_id)
         self.reset(sandbox_id)
@@ -276,12 +303,14 @@ class _ProjectProxy:
                 if len(self.requests) + len(self._answers) > _UNANSWERED_MAX:
                     raise ConnectionError("the proxy does not read its answers")
                 match message:
-                    case Connect() | OpenLink() if not self._has_room(len(self.requests)):
+                    case Connect() | OpenLink() | Turn() if not self._has_room(len(self.requests)):
                         error = "the project has too many requests on this node: try again"
                         self._answer(Connected(message.number, error))
                         continue
                     case Connect():
                         request = tasks.create_task(self._connect(message))
+                    case Turn():
+                        request = tasks.create_task(self._serve_turn(message))
                     case Admit() | OpenLink() | Note():
                         request = tasks.create_task(self._serve_downloads(message))
                     case _:
@@ -328,9 +357,12 @@ class _ProjectProxy:
         served = self._served.get(request.sandbox_id)
         if served is not None:
             try:
-                if not request.only_downloads:
-                    await self._before_sending(request.sandbox_id)
-                connection = await served.dial(request.host, request.port)
+                if request.to_model and served.model is not None:
+                    connection = await served.model.dial()
+                else:
+                    if not request.only_downloads:
+                        await self._before_sending(request.sandbox_id)
+                    connection = await served.dial(request.host, request.port)
                 error = None
             except PrismError as failure:
                 error = failure.message
@@ -338,6 +370,17 @@ class _ProjectProxy:
                 reason = getattr(failure, "strerror", "") or "it does not answer"
                 error = f"cannot connect to {request.host}: {reason}"
         self._answer(Connected(request.number, error), connection)
+
+    async def _serve_turn(self, request: Turn) -> None:
+        error: str | None = "the sandbox has ended"
+        served = self._served.get(request.sandbox_id)
+        if served is not None and served.model is not None:
+            try:
+                await self._begin_turn(request.sandbox_id, request.method, request.path)
+                error = None
+            except PrismError as failure:
+                error = failure.message
+        self._answer(Connected(request.number, error))
 
     async def _serve_downloads(self, request: Admit | OpenLink | Note) -> None:
         served = self._served.get(request.sandbox_id)
@@ -372,11 +415,19 @@ async def _send_listeners(channel: Channel, sandbox_id: str, served: ProxiedSand
     if served.downloads is not None:
         mode = served.downloads.mode
         listeners[HTTP_PORT] = served.downloads.listener
+    messages = [Serve(sandbox_id, served.certificate, hosts, mode, port) for port in listeners]
+    sockets = [*listeners.values()]
+    if served.model is not None:
+        url = served.model.url
+        certificate = served.certificate if url.is_tls else b""
+        own = {url.host: hosts.get(url.host, [])}
+        messages.append(Serve(sandbox_id, certificate, own, port=url.port, model=url.host))
+        sockets.append(served.model.listener)
     with contextlib.ExitStack() as stack:
         # Duplicate the sockets, because the sandbox can end before the process reads the messages.
-        copies = {port: stack.enter_context(each.dup()) for port, each in listeners.items()}
-        for port, listener in copies.items():
-            await channel.send(Serve(sandbox_id, served.certificate, hosts, mode, port), listener)
+        copies = [stack.enter_context(each.dup()) for each in sockets]
+        for message, listener in zip(messages, copies, strict=True):
+            await channel.send(message, listener)
 
 
 def _start(end: socket.socket, errors: int) -> subprocess.Popen[bytes]:

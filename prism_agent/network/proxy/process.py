@@ -36,9 +36,15 @@ from prism_agent.network.proxy.control_channel import (
     OpenLink,
     PutSecret,
     Serve,
+    Turn,
 )
 from prism_agent.network.proxy.downloads import DownloadExchange, Site
-from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Exchange, HttpStream
+from prism_agent.network.proxy.exchange import (
+    CONNECTION_ERRORS,
+    Exchange,
+    HttpStream,
+    ModelExchange,
+)
 from prism_agent.network.proxy.fairness import share_turns, wait_for_turn
 from prism_agent.network.proxy.headers import (
     HTTPS_PORT,
@@ -86,6 +92,8 @@ _PROGRAM_HANDSHAKE_TIMEOUT_S: Final = 60.0
 _HOST_HANDSHAKE_TIMEOUT_S: Final = 15.0
 #: Time for the agent to resolve the name of a host, and to connect to it.
 _CONNECT_TIMEOUT_S: Final = 30.0
+#: Time for the agent to record a step, which can have gigabytes. Clients of models wait as long.
+_TURN_TIMEOUT_S: Final = 600.0
 #: Size of one read in a tunnel, and the `limit` of the stream reader of each connection.
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
@@ -188,7 +196,7 @@ class Proxy:
                         if value:
                             self._secrets[name] = HeaderSecret(placeholder(name), value, header)
                     case Serve() if file is not None:
-                        if message.port == HTTPS_PORT:
+                        if message.port == HTTPS_PORT and not message.model:
                             self._forget(message.sandbox_id)
                         listener = tasks.create_task(self._serve(message, file))
                         _close_after(listener, file)
@@ -215,7 +223,7 @@ class Proxy:
     async def _serve(self, sandbox: Serve, listener: socket.socket) -> None:
         """Accept connections of one sandbox until cancelled, and then close all of them."""
         listener.setblocking(False)
-        has_secrets = sandbox.hosts and sandbox.port == HTTPS_PORT
+        has_secrets = sandbox.hosts and sandbox.is_tls
         context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
         port = _Listener(sandbox, context, {})
         own = set[asyncio.Task[None]]()
@@ -264,7 +272,9 @@ class Proxy:
                 if sandbox.mode is not Mode.DIRECT:
                     async with asyncio.timeout(_FIRST_BYTES_TIMEOUT_S):
                         host = await peek_host(program, is_tls=sandbox.port == HTTPS_PORT)
-                if port.context and (sandbox.mode is Mode.DIRECT or host in sandbox.hosts):
+                if sandbox.model:
+                    await self._exchange(sandbox, program, port.context, sandbox.model)
+                elif port.context and (sandbox.mode is Mode.DIRECT or host in sandbox.hosts):
                     await self._exchange(sandbox, program, port.context, host)
                 elif host and await self._admit(port, host):
                     await self._exchange(sandbox, program, port.contexts[host], host)
@@ -316,7 +326,7 @@ class Proxy:
 
     def _make_exchange(self, sandbox: Serve, program: HttpStream, host: str) -> Exchange:
         connect = partial(self._connect, sandbox, host)
-        names = sandbox.hosts.get(host) if sandbox.port == HTTPS_PORT else None
+        names = sandbox.hosts.get(host) if sandbox.is_tls else None
 
         def secrets() -> list[HeaderSecret]:
             if any(name not in self._secrets for name in names or ()):
@@ -332,6 +342,9 @@ class Proxy:
             path = b"".join(target.partition(b"?")[:2])[:_PATH_BYTES_MAX]
             await self._send(Note(sandbox.sandbox_id, host, sandbox.port, path, why))
 
+        if sandbox.model:
+            begin_turn = partial(self._begin_turn, sandbox)
+            return ModelExchange(program, host, secrets, connect, sandbox.port, begin_turn)
         if names is not None:
             return Exchange(program, host, secrets, connect)
         shared = partial(connect, only_downloads=True)
@@ -345,6 +358,15 @@ class Proxy:
             log_not_recorded=note,
         )
         return DownloadExchange(program, site)
+
+    async def _begin_turn(self, sandbox: Serve, method: bytes, path: bytes) -> None:
+        # h11 accepts only ASCII in both.
+        kind = partial(
+            Turn, method=method[:_PATH_BYTES_MAX].decode(), path=path[:_PATH_BYTES_MAX].decode()
+        )
+        answer, _ = await self._ask(kind, sandbox, sandbox.model, _TURN_TIMEOUT_S)
+        if answer.error:
+            raise RefusedError(503, answer.error)
 
     async def _tunnel(self, sandbox: Serve, program: socket.socket) -> None:
         """Connect a program with the address that it has chosen, which its firewall has allowed."""
@@ -373,7 +395,11 @@ class Proxy:
             await self._channel.send(message)
 
     async def _ask(
-        self, kind: Callable[..., Message], sandbox: Serve, host: str
+        self,
+        kind: Callable[..., Message],
+        sandbox: Serve,
+        host: str,
+        timeout_s: float | None = None,
     ) -> tuple[Connected, socket.socket | None]:
         """Send a request to the agent, and return its answer."""
         self._last_number += 1
@@ -381,7 +407,7 @@ class Proxy:
         self._pending_requests[number] = asyncio.get_running_loop().create_future()
         waiting = self._pending_requests[number]
         try:
-            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s or _CONNECT_TIMEOUT_S):
                 await self._send(kind(number, sandbox.sandbox_id, host, sandbox.port))
                 return await waiting
         except TimeoutError:
@@ -402,10 +428,10 @@ class Proxy:
         self, sandbox: Serve, host: str, *, only_downloads: bool = False
     ) -> HttpStream:
         """Open a connection to a host, from the network of a sandbox. TLS is verified."""
-        kind = partial(Connect, only_downloads=only_downloads)
+        kind = partial(Connect, only_downloads=only_downloads, to_model=bool(sandbox.model))
         connection = await self._ask_for_socket(kind, sandbox, host)
         tls: dict[str, Any] = {}
-        if sandbox.port == HTTPS_PORT:
+        if sandbox.is_tls:
             tls = {"ssl": self._context, "ssl_handshake_timeout": _HOST_HANDSHAKE_TIMEOUT_S}
             tls["server_hostname"] = host
         try:

@@ -64,8 +64,9 @@ exit $status
 
 
 def has_proxy(spec: sandbox_pb2.SandboxSpec) -> bool:
-    """Return whether requests of a sandbox pass the proxy."""
-    return any(use.hosts for use in spec.secrets) or download_mode(spec) is not Mode.DIRECT
+    """Return whether HTTPS requests of a sandbox pass the proxy."""
+    has_hosts = spec.model.startswith("https:") or any(use.hosts for use in spec.secrets)
+    return has_hosts or download_mode(spec) is not Mode.DIRECT
 
 
 def trust_variables(spec: sandbox_pb2.SandboxSpec) -> Mapping[str, str]:

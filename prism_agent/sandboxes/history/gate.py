@@ -205,7 +205,7 @@ class Gate:
         if decision.is_new:
             self._add_notice(messages.describe(decision.loss))
         await self.commit()
-        raise self._error(text, decision.loss)
+        raise self._error(text, decision.loss, key)
 
     async def fail(self, text: str) -> NoReturn:
         """Record and raise a loss that concerns only the current call."""
@@ -218,7 +218,7 @@ class Gate:
         logger.info("a recovery could not be hidden from a caller", extra=extra)
         self.recorder.add_notice(text)
 
-    def _error(self, text: str, reported: Loss | None = None) -> SandboxRestoredError:
+    def _error(self, text: str, reported: Loss | None = None, key: int = 0) -> SandboxRestoredError:
         """Return an error. With a `reported` loss, it moves its client to the present epoch."""
         wanted = self._handle.record.wanted
         metadata = {"sandbox": wanted.name, "sandbox_id": wanted.sandbox_id, "retry": "no"}
@@ -229,6 +229,8 @@ class Gate:
         if reported is not None:
             metadata["lost_programs"] = "\n".join(messages.lost_programs(reported))
             metadata["recoveries"] = str(self.ledger.epoch)
+            if reported.is_resumable(key):
+                metadata["resumable"] = "true"
         return SandboxRestoredError(f"{event}. {text}", metadata=metadata)
 
     async def begin(
@@ -271,6 +273,11 @@ class Gate:
             self.ledger.output(exposure=Exposure.NETWORK)
             await self._copy_checkpoint()
         await self._confirm()
+
+    async def before_turn(self) -> None:
+        """Wait until a recovery would find the steps so far. Then the model may get a request."""
+        self.recorder.require_copy(self.recorder.next_number - 1)
+        await self.commit()
 
     async def before_connecting(self) -> None:
         """Wait until a recovery would report that a client has connected to a port."""
@@ -348,6 +355,10 @@ class Gate:
         """Pass a new step on to the ledger."""
         if self.ledger.step_added(number, key, _now_ms()):
             self.recorder.require_copy(number)
+
+    def turn_added(self, number: int) -> None:
+        """Pass on that a new step is a turn."""
+        self.ledger.turn_begins(number)
 
     async def before_append(self) -> None:
         """Append the latest checkpoint to the log, unless it is there. Raises an OSError."""

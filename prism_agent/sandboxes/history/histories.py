@@ -18,7 +18,7 @@ from prism_agent.linux.node_size import MEMORY_BYTES
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.gate import Gate
-from prism_agent.sandboxes.history.marks import MarkServer
+from prism_agent.sandboxes.history.marks import MarkServer, Turns
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.monitor import kill_immediately
@@ -89,6 +89,7 @@ class Histories:
         #: By sandbox ID.
         self._recorders: dict[str, Recorder] = {}
         self._gates: dict[str, Gate] = {}
+        self._turns: dict[str, Turns] = {}
         self._has_worked = asyncio.Event()
         self._group: asyncio.TaskGroup | None = None
         #: Work that came before `run` began.
@@ -101,12 +102,16 @@ class Histories:
             if recorder.is_restorable:
                 recorder.listener = gate = Gate(self.state, recorder)
                 self._gates[handle.record.sandbox_id] = gate
+            if handle.spec.model:
+                sandbox_id = handle.record.sandbox_id
+                self._turns[sandbox_id] = Turns(recorder, self.gate(sandbox_id))
             if handle.spec.mark_port:
                 self._start(MarkServer(recorder).run)
 
     def remove(self, sandbox_id: str) -> None:
         """Forget a sandbox that is deleted."""
         self._gates.pop(sandbox_id, None)
+        self._turns.pop(sandbox_id, None)
         if (recorder := self._recorders.pop(sandbox_id, None)) is not None:
             recorder.close()
 
@@ -135,6 +140,11 @@ class Histories:
         """Call `Gate.before_sending`, if the sandbox is restorable."""
         if (gate := self.gate(sandbox_id)) is not None:
             await gate.before_sending()
+
+    async def begin_turn(self, sandbox_id: str, method: str, path: str) -> None:
+        """Call `Turns.begin`, if the sandbox has a history."""
+        if (turns := self._turns.get(sandbox_id)) is not None:
+            await turns.begin(method, path)
 
     async def wait_for_files(self, sandbox_id: str) -> None:
         """Call `Recorder.wait_for_files`, if the sandbox has a history."""

@@ -1,4 +1,4 @@
-"""The HTTP server at which programs of a sandbox mark steps. A confined process parses them."""
+"""The steps that programs cause: marks and turns. Confined processes parse their requests."""
 
 import asyncio
 import contextlib
@@ -10,13 +10,15 @@ from http import HTTPStatus
 from typing import Final
 
 import msgspec
+from prism.history.v1 import history_pb2
 
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.network.parsers import marks
 from prism_agent.network.parsers.process import prepare_parsers, run_parser
+from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.listener import Listener
-from prism_contract.errors import PrismError, SandboxGoneError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 
 logger = logging.getLogger(__name__)
 
@@ -28,8 +30,61 @@ _PAUSE_MAX_S: Final = 10.0
 _REQUEST_S: Final = 10.0
 #: How long a program may take to close the connection after the response.
 _CLOSE_S: Final = 1.0
-#: Marks of one sandbox. Its programs must not use up the storage of their project.
+#: Marks of one sandbox, and also its turns. Programs must not use up the storage of their project.
 _MARKS_MAX: Final = 10_000
+#: The characters that a turn keeps of the method, and of the path.
+_TURN_TEXT_LENGTH: Final = 200
+
+
+class _Allowance:
+    """How many more steps of one kind the programs of a sandbox may cause."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self._count = 0
+        self._stored_bytes = 0
+
+    @property
+    def is_used_up(self) -> bool:
+        disk_bytes = self._recorder.handle.spec.limits.disk_bytes
+        return self._count >= _MARKS_MAX or self._stored_bytes > disk_bytes
+
+    def charge(self, step: history_pb2.Step) -> None:
+        self._count += 1
+        self._stored_bytes += step.added_bytes + step.ByteSize()
+
+
+class Turns:
+    """Records a step for each request to the model of one sandbox, one at a time."""
+
+    def __init__(self, recorder: Recorder, gate: Gate | None) -> None:
+        self._recorder = recorder
+        self._gate = gate
+        self._allowance = _Allowance(recorder)
+        self._lock = asyncio.Lock()
+        #: The monotonic time at which the next step may begin.
+        self._next_s = 0.0
+
+    async def begin(self, method: str, path: str) -> None:
+        """Return when the model may get a request. Raises a PrismError if it may not."""
+        async with self._lock:
+            if self._allowance.is_used_up:
+                raise WrongStateError(
+                    f"a sandbox may record {_MARKS_MAX} turns, with as much data as its disk holds"
+                )
+            await asyncio.sleep(self._next_s - time.monotonic())
+            began_s = time.monotonic()
+            claim = [method[:_TURN_TEXT_LENGTH], path[:_TURN_TEXT_LENGTH]]
+            self._allowance.charge(await self._recorder.mark(claim, is_turn=True))
+            # The same pause as after a mark. It usually passes while the model answers.
+            self._next_s = time.monotonic() + _pause_s(began_s)
+        if self._gate is not None:
+            await self._gate.before_turn()
+
+
+def _pause_s(began_s: float) -> float:
+    """Return the pause after a step. Large steps leave half of the time to others."""
+    return min(max(_PAUSE_MIN_S, time.monotonic() - began_s), _PAUSE_MAX_S)
 
 
 class MarkServer:
@@ -39,7 +94,7 @@ class MarkServer:
         self._recorder = recorder
         spec = recorder.handle.spec
         self._listener = Listener(recorder.handle, spec.mark_port)
-        self._count = self._stored_bytes = 0
+        self._allowance = _Allowance(recorder)
 
     async def run(self) -> None:
         """Serve until the sandbox leaves the node."""
@@ -50,10 +105,7 @@ class MarkServer:
                     began_s = time.monotonic()
                     with contextlib.suppress(PrismError, OSError):
                         await self._serve(forward)
-                # A sandbox with large steps leaves half of the time to others.
-                await asyncio.sleep(
-                    min(max(_PAUSE_MIN_S, time.monotonic() - began_s), _PAUSE_MAX_S)
-                )
+                await asyncio.sleep(_pause_s(began_s))
         except SandboxGoneError:
             pass
         except Exception:  # the history must never end the agent
@@ -101,13 +153,11 @@ class MarkServer:
         forward.send_eof()
 
     async def _mark(self, claim: list[str]) -> tuple[HTTPStatus, dict[str, object]]:
-        disk_bytes = self._recorder.handle.spec.limits.disk_bytes
-        if self._count >= _MARKS_MAX or self._stored_bytes > disk_bytes:
+        if self._allowance.is_used_up:
             text = f"a sandbox may mark {_MARKS_MAX} steps, with as much data as its disk holds"
             return HTTPStatus.TOO_MANY_REQUESTS, {"error": text}
         step = await self._recorder.mark(claim)
-        self._count += 1
-        self._stored_bytes += step.added_bytes + step.ByteSize()
+        self._allowance.charge(step)
         return HTTPStatus.OK, {"step": step.number}
 
 

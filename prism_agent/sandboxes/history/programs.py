@@ -4,6 +4,8 @@ These are its running execs, and the orphans that ended execs have left. Only or
 to find, and the supervisor says with each exit status whether there are any. It does the
 same for System V IPC and for new files in /dev, and the list of processes names those too.
 
+A turn also lists the programs that an agent has started, so it always costs a list of processes.
+
 Only a running sandbox can be asked. So the lists are also updated before a pause and before a stop.
 
 Invariant: the lists of a step were begun after its call had ended, or they end with `MORE`.
@@ -55,16 +57,70 @@ class _Process(NamedTuple):
     argv: list[str]
 
 
-async def find_programs(handle: SandboxHandle) -> Programs:
-    """Return the programs of a sandbox. After a pause or a stop, those from before it."""
+class Agents:
+    """Tells agents from the programs that they have started (docs/adr/0265).
+
+    The agent is the processes that a command has at its first turn. If an earlier prism-agent has
+    started the command, they are unknown, and all its processes count as other programs.
+    """
+
+    def __init__(self) -> None:
+        #: The process ids of the agent by the id of its exec; None before its first turn.
+        self._pids: dict[str, set[int] | None] = {}
+
+    def add(self, exec_: Exec) -> None:
+        """Note the start of an exec."""
+        self._pids[exec_.record.exec_id] = None
+
+    def remove(self, exec_: Exec) -> None:
+        """Note the end of an exec."""
+        self._pids.pop(exec_.record.exec_id, None)
+
+    def others(self, exec_: Exec, processes: list[_Process]) -> list[list[str]]:
+        """Return the first process of each tree that a command has started since its first turn."""
+        exec_id = exec_.record.exec_id
+        children = _by_parent(processes)
+        own = [it for it in children.pop(1, ()) if exec_.pid in (it.pid, it.session)]
+        for each in own:
+            own += children.pop(each.pid, ())
+        pids = {it.pid for it in own}
+        known = self._pids.get(exec_id, set())
+        # The id of a process that has ended can be used again.
+        agent = pids if known is None else pids & known
+        if exec_id in self._pids:
+            self._pids[exec_id] = agent
+        others = pids - agent
+        first = [it for it in own if it.pid in others and it.parent not in others]
+        return _name_trees(first, _by_parent(own))
+
+
+def _commands(execs: ExecManager) -> list[Exec]:
+    return [
+        it for it in execs.last_running() if not it.record.helper and it.record.exec_id != MAIN_ID
+    ]
+
+
+def _agent_commands(execs: ExecManager) -> list[Exec]:
+    """Return the commands that may have sent a request: if possible, those in the foreground."""
+    commands = _commands(execs)
+    return [it for it in commands if not (it.record.detached or it.record.restarts)] or commands
+
+
+async def find_programs(handle: SandboxHandle, agents: Agents | None = None) -> Programs:
+    """Return the programs of a sandbox. After a pause or a stop, those from before it.
+
+    Args:
+        handle: The sandbox.
+        agents: For a turn. The result then has what agents have started, without their commands.
+    """
     if (execs := handle.execs_or_none) is None:
         return Programs()
     if handle.record.phase is Phase.READY:
-        await _update_orphans(handle)
-    elif execs.orphaned_s > handle.orphans_listed_s and [MORE] not in handle.orphans:
+        await _update_orphans(handle, agents)
+    elif (agents or execs.orphaned_s > handle.orphans_listed_s) and [MORE] not in handle.orphans:
         handle.orphans = (*handle.orphans, [MORE])
-    records = (it.record for it in execs.last_running())
-    commands = [it.argv for it in records if not it.helper and it.exec_id != MAIN_ID]
+    unlisted = _agent_commands(execs) if agents else []
+    commands = [it.record.argv for it in _commands(execs) if it not in unlisted]
     orphans = [program_name(it) if execs.variables is None else it for it in handle.orphans]
     commands += orphans
     if not commands:
@@ -130,20 +186,20 @@ async def _list_memory_files(
     return [it.path.rpartition("/")[2] for it in found[:_ORPHANS_MAX]]
 
 
-async def _update_orphans(handle: SandboxHandle) -> None:
+async def _update_orphans(handle: SandboxHandle, agents: Agents | None = None) -> None:
     """Set `handle.orphans` and `handle.memory_objects`. The sandbox must not be frozen."""
     began_s = time.monotonic()
-    if (execs := handle.execs_or_none) is None or not execs.has_orphans:
+    if (execs := handle.execs_or_none) is None or not (execs.has_orphans or agents):
         handle.orphans = ()
         handle.memory_objects = ()
         handle.orphans_listed_s = began_s
         return
     processes, objects, is_complete = await _list_processes(execs)
-    found = _orphans(handle, processes)
+    found = _orphans(handle, processes, agents)
     if any(is_script(it) and it not in handle.orphans for it in found):
         await asyncio.sleep(_EXECUTE_S)
         processes, objects, is_complete = await _list_processes(execs)
-        found = _orphans(handle, processes)
+        found = _orphans(handle, processes, agents)
     if not is_complete:
         found = [*(it for it in found or handle.orphans if it != [MORE]), [MORE]]
     handle.orphans = tuple(found)
@@ -157,22 +213,40 @@ async def find_sessions(execs: ExecManager) -> tuple[int, ...]:
     return tuple({it.session for it in processes if it.parent <= 1})[:_ORPHANS_MAX]
 
 
-def _orphans(handle: SandboxHandle, processes: list[_Process]) -> list[list[str]]:
-    """Return the first process of each tree that belongs to no running exec or start command."""
+def _orphans(
+    handle: SandboxHandle, processes: list[_Process], agents: Agents | None = None
+) -> list[list[str]]:
+    """Return the first process of each tree that belongs to no running exec or start command.
+
+    With `agents`, also those that agents have started.
+    """
     known = {it.pid for it in handle.execs.last_running() if it.refresh()}
     known.update(handle.record.start_sessions)
+    children = _by_parent(processes)
+    found = _name_trees([it for it in children.pop(1, ()) if it.session not in known], children)
+    if agents is not None:
+        for each in _agent_commands(handle.execs):
+            found += agents.others(each, processes)
+    return _limit(found)
+
+
+def _by_parent(processes: list[_Process]) -> dict[int, list[_Process]]:
     children: dict[int, list[_Process]] = {}
     for each in processes:
         children.setdefault(max(1, each.parent), []).append(each)
+    return children
+
+
+def _name_trees(queue: list[_Process], children: dict[int, list[_Process]]) -> list[list[str]]:
+    """Return the commands for the first processes of some trees. Changes both arguments."""
     found = []
-    queue = [it for it in children.pop(1, ()) if it.session not in known]
     for each in queue:
         # A subshell has the text of the whole command, so its children say more.
         if is_script(each.argv) and each.pid in children:
             queue += children.pop(each.pid)
         else:
             found.append(each.argv)
-    return _limit(found)
+    return found
 
 
 def _limit(commands: list[list[str]]) -> list[list[str]]:

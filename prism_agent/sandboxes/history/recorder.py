@@ -45,7 +45,7 @@ from prism_agent.sandboxes.history.head import (
     record_unstored_steps,
     write_head,
 )
-from prism_agent.sandboxes.history.programs import find_memory_files, find_programs
+from prism_agent.sandboxes.history.programs import Agents, find_memory_files, find_programs
 from prism_agent.sandboxes.history.texts import Programs, text_threads
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
@@ -106,6 +106,9 @@ class StepListener(Protocol):
 
     def step_added(self, number: int, key: int) -> None:
         """A step has got its number. `key` is that of the call that ends with it, or 0."""
+
+    def turn_added(self, number: int) -> None:
+        """That step is a turn."""
 
     async def before_append(self) -> None:
         """The steps so far are about to be appended. An OSError turns them into gaps."""
@@ -169,6 +172,7 @@ class Recorder:
         self._copied_number = -1
         self._disk = RecordedDisk(handle, node.state, node.layers, node.images, node.stopped)
         self._running = RunningCalls()
+        self._agents = Agents()
         #: The keys of the running file calls that can be cut off half way.
         self._changing: set[int] = set()
         #: Steps whose files are not read yet.
@@ -378,11 +382,14 @@ class Recorder:
         """Note the start of an exec."""
         if self.handle.spec.secrets:
             self._appender.redactor.learn(self._node.secrets.readable_values(self.handle.spec))
+        if self.handle.spec.model:
+            self._agents.add(exec_)
         if not (exec_.record.helper or _is_in_background(exec_)):
             self._begin(exec_)
 
     def exec_ends(self, exec_: Exec) -> None:
         """Record a finished or lost exec as a step, and store the step number in the exec."""
+        self._agents.remove(exec_)
         if self.is_restorable and self.is_leaving and exec_ in self.handle.execs.last_running():
             exec_.record.interrupted = True  # also if it has handled SIGTERM
         if _is_in_background(exec_) and (exec_.record.interrupted or exec_.lost):
@@ -397,6 +404,7 @@ class Recorder:
 
     def exec_dropped(self, exec_: Exec) -> None:
         """Forget an exec that has never run."""
+        self._agents.remove(exec_)
         self._running.end(exec_, pb.Step())
         if self.listener is not None:
             self.listener.launch_failed(key_of(exec_.record.exec_id))
@@ -509,15 +517,18 @@ class Recorder:
                 self._add_file_call(step, 0, None)
             self._record_file_calls()
 
-    async def mark(self, claim: Sequence[str]) -> pb.Step:
+    async def mark(self, claim: Sequence[str], *, is_turn: bool = False) -> pb.Step:
         """Record a step that a program asks for. Return it when its files are read."""
+        self.handle.load_execs()
         if self.has_ended or self.is_abandoned or self.handle.running is None:
             raise SandboxGoneError("the sandbox ended")
-        step = _new_step(pb.STEP_KIND_MARK)
+        step = _new_step(pb.STEP_KIND_TURN if is_turn else pb.STEP_KIND_MARK)
         step.argv.extend(claim)
         step.end_time.CopyFrom(step.start_time)
         step.overlaps = self._running.split()
-        step.message = "claimed by a program in the sandbox"
+        step.message = (
+            "a request to the model" if is_turn else "claimed by a program in the sandbox"
+        )
         self._mark_unread_as_overlapping()
         self._add(step)
         await self.wait_until_stored()
@@ -614,6 +625,8 @@ class Recorder:
         self._unread[-1].call = key
         if self.listener is not None:
             self.listener.step_added(step.number, key)
+            if step.kind == pb.STEP_KIND_TURN:
+                self.listener.turn_added(step.number)
         if self.is_idle.is_set():
             self.is_idle.clear()
             self._node.wake(self)
@@ -692,7 +705,7 @@ class Recorder:
         appender = self._appender
         await self._learn_secrets()
         # A recovery reports these lists, so a step that ends from now on needs newer ones.
-        listed = self._unread[:] if self.is_restorable else self._unread
+        listed = self._unread[:] if self.is_restorable or self.handle.spec.model else self._unread
         await self._find_programs()
         for each in self._unread:
             if each.exec_ is not None and self.handle.record.phase is Phase.READY:
@@ -763,7 +776,8 @@ class Recorder:
             return
         ended_s = self._command_ended_s
         runtimes = self._node.state.runtimes
-        appender.programs = await find_programs(self.handle)
+        has_turn = any(it.step.kind == pb.STEP_KIND_TURN for it in self._unread)
+        appender.programs = await find_programs(self.handle, self._agents if has_turn else None)
         appender.memory_files = await find_memory_files(self.handle, runtimes, ended_s)
 
     def _start_command(self) -> list[str]:

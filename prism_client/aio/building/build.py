@@ -244,7 +244,9 @@ class _Build:
 
     async def _set_network(self, builder: StageBuilder, step: Instruction) -> None:
         """Switch to a sandbox with or without a network, depending on `RUN --network`."""
-        has_network = any(map(self._sandbox_options.get, ("allow", "allow_dns", "downloads")))
+        has_network = any(
+            map(self._sandbox_options.get, ("allow", "allow_dns", "downloads", "model"))
+        )
         is_isolated = step.flag("network") == "none"
         if step.name == "RUN" and has_network and is_isolated != builder.is_isolated:
             builder.is_isolated = is_isolated
@@ -256,7 +258,7 @@ class _Build:
         if volumes := self._sandbox_options.get("volumes"):
             options = {**options, "volumes": {**volumes, **options.get("volumes", {})}}
         if builder.is_isolated:
-            options = {**options, "allow": (), "allow_dns": (), "downloads": "direct"}
+            options = {**options, "allow": (), "allow_dns": (), "downloads": "direct", "model": ""}
         builder.files.sandbox = await self._fork(builder, options)
         await builder.files.hide_workspace()
         await old_sandbox.delete()

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
-from prism_contract.downloads import parse_downloads
+from prism_contract.downloads import Mode, parse_downloads
+from prism_contract.egress import RULES_MAX
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image, snapshot_name
+from prism_contract.model_urls import parse_model_url
 from prism_control.api.sandboxes.network import parse_network, parse_private_network
 from prism_control.api.secrets import parse_secrets
 from prism_control.calls.validation import check_count, fingerprint, format_size, parse_duration_ms
@@ -198,7 +200,19 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         privileged=proto.privileged,
         history_ms=_history_ms(proto),
         image_mounts=_parse_image_mounts(proto, "spec.mounts"),
+        model=_check_model(proto),
     )
+
+
+def _check_model(proto: sandbox_pb2.SandboxSpec) -> str:
+    parse_model_url(proto.model, "spec.model")
+    if proto.model and parse_downloads(proto.downloads, "spec.downloads").mode is Mode.REPLAY:
+        raise InvalidArgumentError(
+            "spec.model: a sandbox that replays a recording has no network", field="spec.model"
+        )
+    if proto.model:  # it takes the place of one rule
+        check_count(len(proto.network.allow), RULES_MAX - 1, "spec.network.allow")
+    return proto.model
 
 
 def _history_ms(proto: sandbox_pb2.SandboxSpec) -> int:
@@ -234,7 +248,6 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         history_output_bytes=_check_history_output(proto),
         mark_port=_amount("mark_port", proto.mark_port, 0, 1, 65_535, "spec."),
         repeat_with_network=proto.repeat_with_network,
-        model=proto.model,
         mounts=_check_mounts(proto, "spec.mounts"),
         without_memory=proto.without_memory,
     )

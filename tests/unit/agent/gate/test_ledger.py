@@ -26,6 +26,56 @@ def _after(loss: Loss, earlier: Ledger | None = None) -> Ledger:
     return Ledger(recover(earlier.checkpoint(), [], loss, (10, 1010)), earlier.epoch + 1, 1010)
 
 
+def _agent() -> Ledger:
+    """Return a ledger whose command 1 has had the turns 5 and 6."""
+    ledger = Ledger(Checkpoint(), 0, 4)
+    ledger.begin(1, "agent", Exposure.NONE, is_retry=False)
+    for number in (5, 6):
+        ledger.step_added(number, 0, 0)
+        ledger.turn_begins(number)
+    return ledger
+
+
+def _lost(ledger: Ledger, turn: int = 6, loss: Loss | None = None) -> Loss:
+    return recover(ledger.checkpoint(), [], loss or Loss(), None, turn).unreported
+
+
+@pytest.mark.parametrize("turn", [0, 4, 5, 6])
+def test_an_agent_never_runs_again_and_resumes_only_from_a_turn_of_its_own(turn: int) -> None:
+    loss = _lost(_agent(), turn)
+    assert loss.has_call(1)
+    assert loss.is_resumable(1) == (turn >= 5)
+    assert not loss.is_resumable(2)
+
+
+@pytest.mark.parametrize(
+    "loss", [_SERVER, Loss(memory_files=("a",)), Loss(has_gap=True), Loss(has_connections=True)]
+)
+def test_an_agent_does_not_resume_if_more_is_lost(loss: Loss) -> None:
+    assert not _lost(_agent(), loss=loss).is_resumable(1)
+    assert not (_lost(_agent()) | loss).is_resumable(1)
+
+
+@pytest.mark.parametrize("exposure", [Exposure.NETWORK, Exposure.SIGNAL, Exposure.BACKGROUND])
+def test_an_agent_does_not_resume_after_another_exposure(exposure: Exposure) -> None:
+    ledger = _agent()
+    ledger.expose(1, exposure)
+    ledger.turn_begins(7)
+    assert not _lost(ledger, 7).is_resumable(1)
+
+
+def test_an_agent_does_not_resume_if_a_second_command_is_lost() -> None:
+    ledger = _agent()
+    ledger.begin(2, "other", Exposure.NONE, is_retry=False)
+    ledger.turn_begins(7)
+    assert not _lost(ledger, 7).is_resumable(1)
+
+
+def test_an_agent_stays_resumable_after_a_second_recovery() -> None:
+    start = recover(_agent().checkpoint(), [], Loss(), None, 6)
+    assert _lost(Ledger(start, 1, 1010), 0).is_resumable(1)
+
+
 def test_each_client_with_an_epoch_is_told_once() -> None:
     ledger = _after(_SERVER)
     assert ledger.admit(Attempt(epoch=0), 0) == Refusal(_SERVER, is_new=True)
