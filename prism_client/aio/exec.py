@@ -316,7 +316,7 @@ class AsyncExec(HintsMixin):
         """
         if self._exit is not None:
             return
-        self._stream.note_signal()
+        self._stream.forbid_repeat()  # another run would miss the signal
         request = pb.KillExecRequest(sandbox=self._sandbox, exec_id=self.id, signal=signal)
         timeout_s = _KILL_TIMEOUT_S if signal == _SIGKILL else None
         try:
@@ -367,6 +367,11 @@ def collecting(process: AsyncExec, discard: Callable[[], None]) -> Iterator[None
         yield
     finally:
         stream.discard_output = None
+
+
+def never_repeat(process: AsyncExec) -> None:
+    """Make the loss of the command's node an error, even if the command could run again."""
+    process._stream.forbid_repeat()
 
 
 async def kill_if_started(connection: Connection, start: pb.ExecStart) -> None:

@@ -101,7 +101,7 @@ class ExecStream:
         #: The run of the command from which the current call reads.
         self._run = 0
         self._must_repeat = False
-        self._has_sent_signal = False
+        self._may_repeat = True
         self._connection = connection
         self._sandbox = sandbox
         self._start = start
@@ -223,12 +223,12 @@ class ExecStream:
 
     async def send_signal(self, number: int) -> None:
         """Send a signal to all processes of the command."""
-        self.note_signal()
+        self.forbid_repeat()  # another run would miss the signal
         await self._send(signal=number)
 
-    def note_signal(self) -> None:
-        """Do not run the command again after a recovery, because that run would miss a signal."""
-        self._has_sent_signal = True
+    def forbid_repeat(self) -> None:
+        """Do not run the command again after a recovery."""
+        self._may_repeat = False
 
     async def end_input(self) -> None:
         """Close the command's standard input."""
@@ -354,7 +354,7 @@ class ExecStream:
     def _describe_received(self) -> pb.ReceivedOutput:
         received = self._received
         restarts = self._start is not None and self._start.restarts
-        has_all_input = self._input.after(0) is not None and not self._has_sent_signal
+        has_all_input = self._input.after(0) is not None and self._may_repeat
         received.sequence = self._sequence
         received.can_repeat = restarts or (self._start is not None and has_all_input)
         received.can_discard = restarts or self.discard_output is not None

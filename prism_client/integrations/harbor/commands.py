@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from harbor.environments.base import ExecResult, OutputCallback
 
 from prism_client import AsyncExec, AsyncSandbox, DataUnavailableError, Usage
-from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting, never_repeat
 from prism_client.aio.results import check_cluster_faults
 
 
@@ -27,11 +27,12 @@ async def run_command(
     user: str,
     timeout_s: float | None,
     on_output: OutputCallback | None,
+    may_repeat: bool,
 ) -> ExecResult:
     """Run a command, and return both of its streams as `stdout`.
 
     After a timeout or a cancellation the command keeps running, and so do the servers that it has
-    started.
+    started. Without `may_repeat`, it never runs again after the loss of its node.
 
     Raises:
         RuntimeError: The command takes longer than `timeout_s`.
@@ -39,6 +40,8 @@ async def run_command(
         LeaseExpiredError: It has failed after an outage of the cluster had held it up.
     """
     process = await sandbox.start_exec(argv, cwd=cwd, env=env, user=user)
+    if not may_repeat:
+        never_repeat(process)
     reading = asyncio.gather(_read(process, on_output))
     try:
         await asyncio.wait((reading,), timeout=timeout_s or None)

@@ -7,6 +7,9 @@ import os
 import re
 import uuid
 from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -38,7 +41,7 @@ from prism_client.compose.reader import parse_project, to_project_name
 from prism_client.compose.service import GPU
 from prism_client.compose.variables import read_limited
 from prism_client.integrations.harbor.commands import run_command
-from prism_client.integrations.harbor.faults import Faults
+from prism_client.integrations.harbor.faults import Faults, raise_swallowed_cancellation
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options
 from prism_client.integrations.harbor.plugin import note_sandbox
 from prism_client.integrations.harbor.transfers import TRANSFER_PATTERN, check_unpacked_size
@@ -57,8 +60,12 @@ _OUTPUT_TAIL_CHUNKS: Final = 200
 _START_TIMEOUT_S: Final = 24 * 3600.0
 #: Docker's exit status of a command that it cannot start.
 _CANNOT_START: Final = 126
+#: Harbor's oracle runs this script. It asks no model, so a second run loses nothing.
+_SOLUTION: Final = "/solution/solve.sh"
 
 _leases: Final = Leases()
+#: Whether Harbor is setting up or running an agent in this task.
+_is_agents_turn: Final = ContextVar("is_agents_turn", default=False)
 
 
 class PrismOptions(EnvironmentOptions):
@@ -217,6 +224,7 @@ class PrismEnvironment(BaseEnvironment):
             force_build: Build the task's Dockerfile, even if the task has an image or the cluster
                 has the result of an earlier build.
         """
+        raise_swallowed_cancellation()
         self._is_start_unfinished = True
         self._faults.raise_earlier()
         try:
@@ -473,8 +481,8 @@ class PrismEnvironment(BaseEnvironment):
 
     async def stop_service(self, service: str) -> None:
         """End the processes of a service. Its files can still be downloaded."""
-        await self._faults.check()
         async with self._faults.guard():
+            await self._faults.check()
             self._faults.forget(service)
             await self._sandbox_of(service).stop()
 
@@ -494,6 +502,24 @@ class PrismEnvironment(BaseEnvironment):
         await shell.wait()
 
     # ── Commands ─────────────────────────────────────────────────────────────────────────────────
+
+    @contextmanager
+    def scoped_exec_env(self, env: dict[str, str]) -> Generator[None, None, None]:
+        """Mark the commands of the block as the agent's. Harbor opens it only around agents."""
+        token = _is_agents_turn.set(True)
+        try:
+            with super().scoped_exec_env(env):
+                yield
+        finally:
+            _is_agents_turn.reset(token)
+
+    def _may_repeat(self, service: str, command: str) -> bool:
+        """Return False for a command that may be a whole episode, which must not begin again.
+
+        Without `repeat_with_network`, the node itself repeats no command that has asked a model.
+        """
+        is_agents = _is_agents_turn.get() and not command.lstrip("(").startswith(_SOLUTION)
+        return not (is_agents and self._has_network and self._faults.allows_repeats(service))
 
     async def exec(
         self,
@@ -549,6 +575,7 @@ class PrismEnvironment(BaseEnvironment):
                     user=defaults.user if user is None else str(user),
                     timeout_s=timeout_s,
                     on_output=self._output_callback(),
+                    may_repeat=self._may_repeat(service, argv[-1]),
                 )
         except InvalidArgumentError as error:  # such as an unknown user
             return ExecResult(stdout=f"{error.message}\n", return_code=_CANNOT_START)
@@ -601,8 +628,8 @@ class PrismEnvironment(BaseEnvironment):
 
     async def _download(self, service: str | None, source: str, target: Path | str) -> None:
         # Every reward is downloaded through this method, so no reward is reported after a fault.
-        await self._faults.check()
         async with self._faults.guard():
+            await self._faults.check()
             await self._sandbox_of(service).files.download(
                 source, target, limit=self.options.copy_limit
             )

@@ -17,6 +17,18 @@ from prism_contract.origins import origin_of
 
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
 _faults: Final[dict[object, str]] = {}
+#: After a time limit, a node that does not answer for this long counts as lost. Ctrl-C waits too.
+_ANSWER_S: Final = 30.0
+
+
+def raise_swallowed_cancellation() -> None:
+    """Raise `CancelledError` if this task was cancelled, and has gone on.
+
+    `Faults.guard` cannot tell Ctrl-C from a time limit, and may turn both into a fault. Only a time
+    limit takes its cancellation back, so the next attempt can tell.
+    """
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError
 
 
 class RuntimeRequestError(RuntimeError):
@@ -42,8 +54,6 @@ class Faults:
         self._trial = trial
         #: The sandbox of each service, as it was before its command started.
         self._watched: dict[str, pb.Sandbox] = {}
-        #: Whether one of Harbor's time limits has ended a call. They count the time of a recovery.
-        self._has_timed_out = False
 
     async def watch(self, service: str, sandbox: AsyncSandbox) -> None:
         """Record the initial state of a service's sandbox."""
@@ -54,6 +64,10 @@ class Faults:
     def forget(self, service: str) -> None:
         """Do not watch a service any more, because Harbor stops it."""
         self._watched.pop(service, None)
+
+    def allows_repeats(self, service: str) -> bool:
+        """Return whether a service's sandbox has `repeat_with_network`."""
+        return service in self._watched and self._watched[service].spec.repeat_with_network
 
     def record(self, text: str) -> RuntimeRequestError:
         """Remember a fault, and return the error for the first one of the trial."""
@@ -78,13 +92,43 @@ class Faults:
         try:
             yield
         except (asyncio.CancelledError, RuntimeError):  # the second is the timeout of a command
-            self._has_timed_out = True
+            # Harbor keeps only a trial's first exception, and does not retry after a time limit.
+            await self._check_time_limit()
             raise
         except PrismError as error:
             if error.origin == "cluster" or (error.retry and error.origin == "caller"):
                 raise self.record(error.message) from error
             await self.check()
             raise
+
+    async def _check_time_limit(self) -> None:
+        """Raise `RuntimeRequestError` if a lost node has used some of the trial's time."""
+        self.raise_earlier()
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                losses = await asyncio.gather(*map(self._has_lost_node, self._watched.values()))
+        except TimeoutError:
+            losses = [True]
+        if any(losses):
+            raise self.record("a node was lost, and a time limit has run out")
+
+    async def _has_lost_node(self, initial: pb.Sandbox) -> bool:
+        try:
+            now = await get_with_usage(self._connection, initial.id)
+            if now.state == READY and not _has_moved(now, initial):
+                # The cluster may not know yet that the node is dead.
+                await self._list_execs(now)
+                now = await get_with_usage(self._connection, initial.id)
+        except PrismError as error:
+            return error.origin == "cluster"
+        has_ended = now.state != READY and origin_of(condition_of(now).cause) == "cluster"
+        return has_ended or _has_moved(now, initial)
+
+    async def _list_execs(self, sandbox: pb.Sandbox) -> pb.ListExecsResponse:
+        request = pb.ListExecsRequest(sandbox=sandbox.id)
+        return await self._connection.to(sandbox).call(
+            lambda stubs: stubs.sandboxes.ListExecs, request
+        )
 
     async def check(self) -> None:
         """Look for faults that no call has noticed, such as the end of another service.
@@ -103,10 +147,8 @@ class Faults:
         """Return the fault that has affected a sandbox; None if there is none."""
         try:
             now = await get_with_usage(self._connection, initial.id)
-            has_moved = is_in_recovery(now) or now.recoveries != initial.recoveries
+            has_moved = _has_moved(now, initial)
             if has_moved:
-                if self._has_timed_out:
-                    return "its node was lost, and a time limit has ended a command"
                 # This waits for the recovery, and fails if something is lost.
                 await AsyncSandbox(self._connection, initial).files.exists("/")
             elif now.state != READY:
@@ -116,10 +158,7 @@ class Faults:
                 return f"its sandbox is {condition.state} ({condition.cause}) {now.message}".strip()
             elif now.ready_time != initial.ready_time:
                 return "its sandbox was started again, or its node was lost for a while"
-            request = pb.ListExecsRequest(sandbox=now.id)
-            listed = await self._connection.to(now).call(
-                lambda stubs: stubs.sandboxes.ListExecs, request
-            )
+            listed = await self._list_execs(now)
             if DATA_UNAVAILABLE in (now.reason, *(each.exit.reason for each in listed.execs)):
                 return "files of its image could not be read"
             if any(each.exit.reason == LEASE_EXPIRED for each in listed.execs):
@@ -138,3 +177,7 @@ class Faults:
         except PrismError as error:
             return error.message
         return None
+
+
+def _has_moved(now: pb.Sandbox, initial: pb.Sandbox) -> bool:
+    return is_in_recovery(now) or now.recoveries != initial.recoveries

@@ -7,8 +7,10 @@ stay in the namespace in which they began, so `make providers` gives this module
 import asyncio
 import json
 import os
+import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -24,6 +26,7 @@ from harbor_jobs import FETCH, finish_job, reward, run_job, start_job, write_tas
 
 from prism_client import Prism, PrismError, Sandbox
 from prism_client.integrations.harbor import PrismEnvironment
+from prism_client.integrations.harbor.faults import RuntimeRequestError
 from tests import needs
 from tests.rigs.prismctl_up import CHECKOUT, USUAL_API, LocalDaemons
 
@@ -36,6 +39,15 @@ SECOND = "198.51.100.2"
 #: Waits for `release`.
 GATE = "touch /tmp/waits; until [ -e /tmp/go ]; do sleep 0.1; done; rm /tmp/waits"
 SIDE = "services: {side: {image: host, command: sleep infinity}}"
+#: Waits until the test ends it. A look at a `GATE` would keep a command from running again.
+SLEEP = "sleep 1000.0251"
+#: An agent whose whole episode is one command.
+INSIDE = f"""
+from harbor.agents.nop import NopAgent
+class Agent(NopAgent):
+    async def run(self, instruction, environment, context):
+        await environment.exec("{SLEEP}")
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -207,6 +219,91 @@ def test_trials_of_a_lost_node_get_no_reward(
     finally:
         cluster.up()
     assert all("RuntimeRequestError" in fault_of(results[name]) for name in ("agent", "verifier"))
+
+
+def sleeping(command: str = SLEEP) -> list[int]:
+    found = subprocess.run(["pgrep", "-fx", command], capture_output=True, check=False)
+    return [int(each) for each in found.stdout.split()]
+
+
+@pytest.fixture
+def fillers(cluster: LocalDaemons, prism: Prism) -> Iterator[list[Sandbox]]:
+    """The sandboxes that fill a second node, which meanwhile keeps the copies of steps."""
+    with tempfile.TemporaryDirectory(prefix="prism-spare-") as data:
+        flags = (
+            *("--name=spare", f"--data-dir={data}", f"--control={USUAL_API}", "--on-exit=delete"),
+            *("--listen=127.0.0.1:7201", "--metrics=127.0.0.1:9501", "--egress", "--label=spare=1"),
+        )
+        with subprocess.Popen([CHECKOUT / "bin/prism-agent", *flags, "--slots=3"]) as agent:
+            try:
+                yield [
+                    prism.create(node_selector={"spare": "1"}, wait_for_node=True) for _ in range(3)
+                ]
+                cluster.prismctl("node", "cordon", "spare")
+            finally:
+                agent.terminate()
+
+
+def test_a_recovery_starts_no_agent_again_and_drops_no_trial(
+    tmp_path: Path, cluster: LocalDaemons, fillers: list[Sandbox]
+) -> None:
+    variables = {"PRISM_ON_NODE_LOSS": "restore", "PRISM_REPEAT_WITH_NETWORK": "1"}
+    network = f'[agent]\nnetwork_mode = "allowlist"\nallowed_hosts = ["{FIRST}"]'
+    (tmp_path / "inside.py").write_text(INSIDE)
+    episodes = tmp_path / "episodes" / "tasks"
+    write_task(episodes / "inside", "host", solution="true", test="true", more=network)
+    paths = os.pathsep.join([str(tmp_path), *sys.path])
+    agent = start_job(episodes, "--agent", "inside:Agent", PYTHONPATH=paths, **variables)
+    wait_for(sleeping)
+    tasks = tmp_path / "solutions" / "tasks"
+    write_task(tasks / "quick", "host", solution=f"{SLEEP} || true", test="true", more=network)
+    slow = f"{SLEEP}1"
+    write_task(tasks / "slow", "host", solution=slow, test="true", more="[agent]\ntimeout_sec = 60")
+    oracle = start_job(tasks, "-n", "2", **variables)
+    wait_for(lambda: len(sleeping()) == 2 and sleeping(slow))
+    for each in fillers:
+        each.delete()
+    cluster.prismctl("node", "crash", "agent1", "--yes")
+
+    def have_ended() -> bool:
+        for pid in sleeping():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return None not in (agent.poll(), oracle.poll())
+
+    wait_for(have_ended)
+    assert "was restarted" in fault_of(finish_job(agent, episodes)["inside"])
+    results = finish_job(oracle, tasks)
+    assert reward(results["quick"]) == 1
+    assert "a time limit has run out" in fault_of(results["slow"])
+
+
+async def test_a_time_limit_is_a_fault_before_the_cluster_knows_of_the_loss(
+    tmp_path: Path, cluster: LocalDaemons, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PRISM_ON_NODE_LOSS", "restore")
+    environment = PrismEnvironment(
+        *(tmp_path, "limits", "limits__env", TrialPaths(trial_dir=tmp_path / "trial")),
+        EnvironmentConfig(docker_image="host"),
+        network_policy=NetworkPolicy(network_mode=NetworkMode.NO_NETWORK),
+    )
+    await environment.start(force_build=False)
+    cluster.end("agent1")
+    try:
+        with pytest.raises(RuntimeRequestError, match="a time limit has run out"):
+            await asyncio.wait_for(environment.exec("true"), 0.1)
+    finally:
+        cluster.up()
+        with suppress(RuntimeRequestError):
+            await environment.stop(delete=True)
+    # If the cancellation was Ctrl-C, Harbor must not begin another attempt.
+    task = asyncio.current_task()
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    with pytest.raises(asyncio.CancelledError):
+        await environment.start(force_build=False)
+    task.uncancel()
 
 
 def test_a_trial_gets_a_gpu_and_is_repeated_after_a_preemption(
