@@ -44,7 +44,7 @@ _EXPERIMENTAL_ATTRIBUTE: Final = "devices"
 _INTERNAL: Final = re.compile(
     "|".join(
         (
-            r"sdk \w+\.\w*exec accepts (buffered|helper|listed_argv|omit_from_logs)=",
+            r"sdk \w+\.\w*exec accepts (buffered|helper|listed_argv|omit_from_logs|resumes)=",
             r"sdk \w+\.(from_proto|from_exit|__new__|__reduce__|__[gs]etstate__)\b",
             r"sdk \w+\.__a?exit__(\(| accepts)",  # Python defines these arguments
             r"sdk CopyResult\.add",

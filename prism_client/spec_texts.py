@@ -82,8 +82,13 @@ def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:
 
 def parse_rules(rules: Sequence[str]) -> pb.Network:
     """Like `parse_network`, for a list that has both addresses and names."""
+    return parse_network(*split_rules(rules))
+
+
+def split_rules(rules: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the rules for addresses, and those for names."""
     addresses = [each for each in rules if _ADDRESS.match(each)]
-    return parse_network(addresses, [each for each in rules if not _ADDRESS.match(each)])
+    return addresses, [each for each in rules if not _ADDRESS.match(each)]
 
 
 def _parse_rule(text: str) -> pb.EgressRule:

@@ -12,6 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 from typing_extensions import Unpack
 
+from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.connection import Connection, complete, send_known_recoveries
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec, kill_if_started
@@ -198,6 +199,7 @@ class AsyncSandbox(HintsMixin):
         output_limit: int = OUTPUT_LIMIT_BYTES,
         listed_argv: Sequence[str] = (),
         helper: bool = False,
+        resumes: bool = False,
     ) -> Result:
         """Run a command, and return its output and exit status.
 
@@ -224,6 +226,7 @@ class AsyncSandbox(HintsMixin):
                 If there is more output, its beginning is dropped.
             listed_argv: Internal. As for `start_exec`.
             helper: Internal. As for `start_exec`.
+            resumes: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -250,6 +253,7 @@ class AsyncSandbox(HintsMixin):
             listed_argv=listed_argv,
             helper=helper,
             buffered=True,
+            resumes=resumes,
         )
         try:
             if data is None:
@@ -264,6 +268,48 @@ class AsyncSandbox(HintsMixin):
         if check and result.exit_code:
             raise ExecError(describe_failure(result), result)
         return result
+
+    async def run_agent(
+        self,
+        command: Sequence[str],
+        prompt: str,
+        *,
+        cwd: str = "",
+        env: Mapping[str, str] | None = None,
+        user: str = "",
+    ) -> Result:
+        """Run Codex or Claude Code, which goes on from its last turn if the node is lost.
+
+        For that, the sandbox needs `model` and `on_node_loss="restore"`. After a loss, the result
+        has only the output of the continued session.
+
+        Args:
+            command: Begins with `codex exec` or `claude -p`, and has options but no prompt.
+            prompt: The task.
+            cwd: As for `exec`.
+            env: As for `exec`.
+            user: As for `exec`.
+
+        Raises:
+            InvalidArgumentError: Prism cannot continue the session of this command.
+            SandboxRestoredError: More than the agent is lost, such as a server that it has started.
+                Repeat the episode in a new sandbox.
+        """
+        if isinstance(command, str) or (resumption := find_resumption(command)) is None:
+            raise InvalidArgumentError(
+                'command: use a list that begins with "codex", "exec" or "claude", "-p", and '
+                "names no session; run other commands with exec",
+                field="command",
+            )
+        run = partial(self.exec, cwd=cwd, env=env, user=user)
+        return await run_resuming(
+            resumption.agent,
+            lambda resumes: run(
+                resumption.argv if resumes else [*command, "--", prompt], resumes=resumes
+            ),
+            partial(run, helper=True),
+            self.history,
+        )
 
     @awaitable_context_manager
     async def start_exec(
@@ -284,6 +330,7 @@ class AsyncSandbox(HintsMixin):
         helper: bool = False,
         omit_from_logs: bool = False,
         buffered: bool = False,
+        resumes: bool = False,
     ) -> AsyncExec:
         """Start a command, and return while it runs.
 
@@ -310,6 +357,7 @@ class AsyncSandbox(HintsMixin):
             omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
             buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
                 depends on the command until then. A restorable sandbox then starts it sooner.
+            resumes: Internal. The command continues the session of a lost agent.
         """
         if on_disconnect not in _ON_DISCONNECT:
             text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
@@ -343,6 +391,7 @@ class AsyncSandbox(HintsMixin):
             helper=helper,
             omit_from_logs=omit_from_logs,
             buffered=buffered,
+            resumes=resumes,
             wait_ready=True,
         )
         for wait in tuple(self._connection.before_exec.get(self.id, ())):

@@ -121,6 +121,7 @@ class Sandbox(HintsMixin):
         output_limit: int = OUTPUT_LIMIT_BYTES,
         listed_argv: Sequence[str] = (),
         helper: bool = False,
+        resumes: bool = False,
     ) -> Result:
         """Run a command, and return its output and exit status.
 
@@ -147,6 +148,7 @@ class Sandbox(HintsMixin):
                 If there is more output, its beginning is dropped.
             listed_argv: Internal. As for `start_exec`.
             helper: Internal. As for `start_exec`.
+            resumes: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -172,8 +174,37 @@ class Sandbox(HintsMixin):
                 output_limit=output_limit,
                 listed_argv=listed_argv,
                 helper=helper,
+                resumes=resumes,
             )
         )
+
+    def run_agent(
+        self,
+        command: Sequence[str],
+        prompt: str,
+        *,
+        cwd: str = "",
+        env: Mapping[str, str] | None = None,
+        user: str = "",
+    ) -> Result:
+        """Run Codex or Claude Code, which goes on from its last turn if the node is lost.
+
+        For that, the sandbox needs `model` and `on_node_loss="restore"`. After a loss, the result
+        has only the output of the continued session.
+
+        Args:
+            command: Begins with `codex exec` or `claude -p`, and has options but no prompt.
+            prompt: The task.
+            cwd: As for `exec`.
+            env: As for `exec`.
+            user: As for `exec`.
+
+        Raises:
+            InvalidArgumentError: Prism cannot continue the session of this command.
+            SandboxRestoredError: More than the agent is lost, such as a server that it has started.
+                Repeat the episode in a new sandbox.
+        """
+        return run(self._async.run_agent(command, prompt, cwd=cwd, env=env, user=user))
 
     def start_exec(
         self,
@@ -193,6 +224,7 @@ class Sandbox(HintsMixin):
         helper: bool = False,
         omit_from_logs: bool = False,
         buffered: bool = False,
+        resumes: bool = False,
     ) -> Exec:
         """Start a command, and return while it runs.
 
@@ -219,6 +251,7 @@ class Sandbox(HintsMixin):
             omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
             buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
                 depends on the command until then. A restorable sandbox then starts it sooner.
+            resumes: Internal. The command continues the session of a lost agent.
         """
         return Exec(
             run(
@@ -238,6 +271,7 @@ class Sandbox(HintsMixin):
                     helper=helper,
                     omit_from_logs=omit_from_logs,
                     buffered=buffered,
+                    resumes=resumes,
                 )
             )
         )

@@ -442,7 +442,7 @@ def _can_bypass_proxy(spec: sandbox_pb2.SandboxSpec) -> bool:
     if mode is Mode.REPLAY or network.mode != sandbox_pb2.NETWORK_MODE_EGRESS:
         return False
     proxied = *map(_is_proxied, network.allow), *map(_is_proxied, network.allow_dns)
-    return mode is Mode.DIRECT or not all(proxied)
+    return bool(proxied) and (mode is Mode.DIRECT or not all(proxied))
 
 
 def _is_proxied(rule: sandbox_pb2.EgressRule | sandbox_pb2.EgressName) -> bool:

@@ -34,6 +34,10 @@ _CLOSE_S: Final = 1.0
 _MARKS_MAX: Final = 10_000
 #: The characters that a turn keeps of the method, and of the path.
 _TURN_TEXT_LENGTH: Final = 200
+#: Claude Code saves its session up to 0.1 s after its request, and cannot resume from an earlier
+#: step. So in a restorable sandbox, a turn of Anthropic's API waits first (docs/adr/0266).
+_SESSION_WAIT_S: Final = 0.2
+_MESSAGES_PATH: Final = "/v1/messages"
 
 
 class _Allowance:
@@ -67,6 +71,8 @@ class Turns:
 
     async def begin(self, method: str, path: str) -> None:
         """Return when the model may get a request. Raises a PrismError if it may not."""
+        if self._gate is not None and path.endswith(_MESSAGES_PATH):
+            await asyncio.sleep(_SESSION_WAIT_S)
         async with self._lock:
             if self._allowance.is_used_up:
                 raise WrongStateError(

@@ -2,14 +2,18 @@
 
 import asyncio
 import codecs
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 
 from harbor.environments.base import ExecResult, OutputCallback
 
 from prism_client import AsyncExec, AsyncSandbox, DataUnavailableError, Usage
+from prism_client.aio.agents import run_resuming
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting, never_repeat
 from prism_client.aio.results import check_cluster_faults
+from prism_client.integrations.harbor_scripts import find_resuming_script
 
 
 class MeasuredResult(ExecResult):
@@ -28,23 +32,48 @@ async def run_command(
     timeout_s: float | None,
     on_output: OutputCallback | None,
     may_repeat: bool,
+    has_model: bool,
 ) -> ExecResult:
     """Run a command, and return both of its streams as `stdout`.
 
     After a timeout or a cancellation the command keeps running, and so do the servers that it has
-    started. Without `may_repeat`, it never runs again after the loss of its node.
+    started. Without `may_repeat`, it never runs again after the loss of its node. With
+    `has_model`, Codex and Claude Code go on from their last turn.
 
     Raises:
         RuntimeError: The command takes longer than `timeout_s`.
         DataUnavailableError: Files of the image could not be read meanwhile.
         LeaseExpiredError: It has failed after an outage of the cluster had held it up.
     """
-    process = await sandbox.start_exec(argv, cwd=cwd, env=env, user=user)
-    if not may_repeat:
-        never_repeat(process)
+    script = find_resuming_script(argv[-1]) if has_model else None
+    began_s = None
+
+    async def run(resumes: bool) -> ExecResult:
+        nonlocal began_s
+        command = [*argv[:-1], script.text] if script and resumes else argv
+        process = await sandbox.start_exec(command, cwd=cwd, env=env, user=user, resumes=resumes)
+        if not may_repeat:
+            never_repeat(process)
+        began_s = began_s or time.monotonic()
+        return await _finish(sandbox, process, began_s, timeout_s, on_output)
+
+    if script is None:
+        return await run(False)
+    run_helper = partial(sandbox.exec, cwd=cwd, env=env, user=user, helper=True)
+    return await run_resuming(script.agent, run, run_helper, sandbox.history)
+
+
+async def _finish(
+    sandbox: AsyncSandbox,
+    process: AsyncExec,
+    began_s: float,
+    timeout_s: float | None,
+    on_output: OutputCallback | None,
+) -> ExecResult:
+    left_s = began_s + timeout_s - time.monotonic() if timeout_s else None
     reading = asyncio.gather(_read(process, on_output))
     try:
-        await asyncio.wait((reading,), timeout=timeout_s or None)
+        await asyncio.wait((reading,), timeout=left_s)
         # If the node is unreachable, the command may have ended long ago. Only the node knows.
         if not reading.done() and any(
             each.id == process.id and each.is_running for each in await sandbox.execs()

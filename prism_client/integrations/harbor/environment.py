@@ -48,8 +48,10 @@ from prism_client.integrations.harbor.transfers import TRANSFER_PATTERN, check_u
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.task_images import ensure_image, with_built_images
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
+from prism_client.spec_texts import parse_rules
 from prism_contract.downloads import parse_downloads
 from prism_contract.limits import DISK_BYTES_DEFAULT
+from prism_contract.model_urls import parse_model_url
 from prism_contract.threads import run_in_thread
 
 #: Harbor's sizes of memory and storage are in this unit.
@@ -90,6 +92,16 @@ class PrismOptions(EnvironmentOptions):
         description="Record the steps of each trial, and keep them for this time, such as 7d; 0 "
         "records nothing. Default: PRISM_HISTORY, or as the project says.",
     )
+    model: str = Field(
+        default="",
+        description="The URL of the model that an agent in the sandbox calls. `main` can reach it, "
+        "each request becomes a step, and Codex and Claude Code go on after a lost node.",
+    )
+    allow: list[str] = Field(
+        default_factory=list,
+        description="Names and addresses that trials can reach besides those of their task, such "
+        "as pypi.org:443,10.0.0.7:5432.",
+    )
     build_cpu: float = Field(default=4, description="Limit of CPU time for builds, in cores.")
     build_memory: int | str = Field(default="8Gi", description="Limit of memory for builds.")
     copy_limit: int = Field(
@@ -105,6 +117,30 @@ class PrismOptions(EnvironmentOptions):
         except PrismError as error:
             raise ValueError(error.message.removeprefix("downloads: ")) from None
         return text
+
+    @field_validator("model")
+    @classmethod
+    def _check_model(cls, url: str) -> str:
+        try:
+            parse_model_url(url)
+        except PrismError as error:
+            raise ValueError(error.message.removeprefix("model: ")) from None
+        return url
+
+    @field_validator("allow", mode="before")
+    @classmethod
+    def _split_allow(cls, rules: object) -> object:
+        # A comma also separates the ports of one rule.
+        return re.split(r",(?![\d-]+(?:[,/]|$))", rules) if isinstance(rules, str) else rules
+
+    @field_validator("allow")
+    @classmethod
+    def _check_allow(cls, rules: list[str]) -> list[str]:
+        try:
+            parse_rules(rules)
+        except PrismError as error:
+            raise ValueError(error.message) from None
+        return rules
 
     @field_validator("history")
     @classmethod
@@ -375,8 +411,11 @@ class PrismEnvironment(BaseEnvironment):
         }
         if self.options.history is not None:
             options["history"] = self.options.history
+        if service.name == MAIN:
+            # A task's own model would be a way around its network policy.
+            options["model"] = self.options.model
         if service.name in self._policy_services:
-            options |= network_options(self.network_policy)
+            options |= self._network_options(service.name, self.network_policy)
             service = replace(service, may_get_rules=self._has_network)
         elif service.name == MAIN:
             options |= {"allow": [], "allow_dns": []}
@@ -384,6 +423,10 @@ class PrismEnvironment(BaseEnvironment):
             # Without network rules, a replay would serve the responses of all hosts.
             options["downloads"] = "direct"
         return replace(service, options=options)
+
+    def _network_options(self, service: str, policy: NetworkPolicy) -> SandboxOptions:
+        model = self.options.model if service == MAIN else ""
+        return network_options(policy, model, self.options.allow)
 
     def _main_options(self) -> SandboxOptions:
         options: SandboxOptions = {}
@@ -410,7 +453,8 @@ class PrismEnvironment(BaseEnvironment):
     def _has_network(self) -> bool:
         """Whether any phase reaches other machines."""
         policies = [self.network_policy, *self._phase_network_policies]
-        return any(each.network_mode != NetworkMode.NO_NETWORK for each in policies)
+        is_open = any(each.network_mode != NetworkMode.NO_NETWORK for each in policies)
+        return is_open or bool(self.options.allow)
 
     async def _start_services(self, project: Project) -> None:
         def register(sandbox_id: str) -> None:
@@ -487,9 +531,9 @@ class PrismEnvironment(BaseEnvironment):
             await self._sandbox_of(service).stop()
 
     async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
-        rules = network_options(network_policy)
         async with self._faults.guard():
             for name in self._policy_services:
+                rules = self._network_options(name, network_policy)
                 await self._sandbox_of(name).update(
                     allow=rules["allow"], allow_dns=rules["allow_dns"]
                 )
@@ -576,6 +620,7 @@ class PrismEnvironment(BaseEnvironment):
                     timeout_s=timeout_s,
                     on_output=self._output_callback(),
                     may_repeat=self._may_repeat(service, argv[-1]),
+                    has_model=service == MAIN and bool(self.options.model),
                 )
         except InvalidArgumentError as error:  # such as an unknown user
             return ExecResult(stdout=f"{error.message}\n", return_code=_CANNOT_START)

@@ -42,6 +42,7 @@ class PrismSandboxClientOptions(BaseSandboxClientOptions):
     node_selector: dict[str, str] | None = None
     priority: int = 0
     history: float | str | None = None
+    model: str = ""
     exposed_ports: tuple[int, ...] = ()
     on_exit: Literal["delete", "stop", "pause"] = "delete"
 

@@ -1,0 +1,97 @@
+"""Which agents go on after a lost node, and with which command (docs/adr/0266)."""
+
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from prism_client import SandboxRestoredError
+from prism_client.aio.agents import AGENTS, find_resumption, run_resuming
+from prism_client.integrations.harbor_scripts import find_resuming_script
+
+_PIPEFAIL = "(set -o pipefail) 2>/dev/null && set -o pipefail; "
+_NVM = f"{_PIPEFAIL}if [ -s ~/.nvm/nvm.sh ]; then . ~/.nvm/nvm.sh; fi; CODEX_API_KEY= "
+_PATH = f'{_PIPEFAIL}export PATH="$HOME/.local/bin:$PATH"; '
+_CODEX = f"{_NVM}codex exec --json resume --last -- Continue. 2>&1 </dev/null | tee -a /log"
+_CLAUDE = f"{_PATH}claude --verbose --print --continue -- Continue. 2>&1 </dev/null | tee -a /log"
+_CALL = '"type":"tool_use"'
+_RESULT = '"type":"tool_result"'
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (f"{_NVM}codex exec --json -- 'Use $A -- b;\n' 2>&1 </dev/null | tee /log", _CODEX),
+        (f"{_NVM}codex exec --json -- - 2>&1 </tmp/task.txt | tee /log", _CODEX),
+        (
+            f'{_PATH}a="$A"; unset A; printf "%s" "$a" | claude --verbose --print 2>&1 | tee /log',
+            _CLAUDE,
+        ),
+        (
+            f"{_PATH}{{ rm -f /a 2>/dev/null; claude --verbose --print 2>&1; }} </a | tee /log",
+            _CLAUDE,
+        ),
+        (f"git reset --hard; {_NVM}codex exec --json -- - 2>&1 </a | tee /log", None),
+        (f"{_NVM}codex exec --model $A -- - 2>&1 </a | tee /log", None),
+    ],
+)
+def test_only_known_scripts_of_harbor_are_continued(script: str, expected: str | None) -> None:
+    found = find_resuming_script(script)
+    assert (found and found.text) == expected
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["codex", "codex exec --ephemeral", "codex exec resume 12", "claude -p --resume=12", "mini -p"],
+)
+def test_a_command_without_a_session_of_its_own_is_not_continued(command: str) -> None:
+    assert find_resumption(command.split()) is None
+
+
+async def _run(entries: list[tuple[int, str]], *, resumable: str = "true", losses: int = 1) -> Any:
+    """Lose an agent whose last two requests were at the seconds 10 and 20. Return its runs."""
+    runs = []
+
+    async def run(resumes: bool) -> list[bool]:
+        runs.append(resumes)
+        if len(runs) <= losses:
+            raise SandboxRestoredError("lost", metadata={"resumable": resumable})
+        return runs
+
+    async def list_marks(_: object) -> Any:
+        lines = (
+            f'a.jsonl:{number}:{mark}\na.jsonl:{number}:"timestamp":"2030-01-01T00:00:{second:02}.000Z"'
+            for number, (second, mark) in enumerate(entries)
+        )
+        return SimpleNamespace(stdout="\n".join(lines), is_truncated=False)
+
+    async def read_steps() -> Any:
+        return [
+            SimpleNamespace(kind=kind, end_time=datetime(2030, 1, 1, 0, 0, second, tzinfo=UTC))
+            for kind, second in (("start", 0), ("turn", 10), ("turn", 20), ("start", 50))
+        ]
+
+    return await run_resuming(AGENTS["claude"], run, list_marks, read_steps)
+
+
+_SAVED = [(5, '"role":"user"'), (11, _CALL), (19, _RESULT)]
+
+
+async def test_an_agent_resumes_five_times() -> None:
+    assert await _run(_SAVED, losses=5) == [False, *[True] * 5]
+    with pytest.raises(SandboxRestoredError):
+        await _run(_SAVED, losses=6)
+
+
+async def test_an_agent_does_not_resume_if_more_is_lost() -> None:
+    with pytest.raises(SandboxRestoredError):
+        await _run(_SAVED, resumable="")
+
+
+@pytest.mark.parametrize("entries", [[], _SAVED[:1], _SAVED[:2], [*_SAVED, (11, _CALL)]])
+async def test_an_agent_does_not_resume_from_a_session_without_its_last_turn(
+    entries: list[tuple[int, str]],
+) -> None:
+    with pytest.raises(SandboxRestoredError, match="had not saved its last turn"):
+        await _run(entries)
