@@ -54,6 +54,8 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
     spec.MergeFrom(changes)
     spec.ClearField("reset")
+    if "repeat_with_network" in changes.reset:  # otherwise the project's default would set it again
+        spec.reset.append("repeat_with_network")
     return spec
 
 

@@ -80,6 +80,14 @@ _OnNodeLoss = Annotated[
         "if theirs is lost. Those that cannot, such as with a volume, start without protection.",
     ),
 ]
+_Repeats = Annotated[
+    bool | None,
+    typer.Option(
+        "--repeat-with-network/--no-repeat-with-network",
+        help="After the loss of a node, new sandboxes may repeat an interrupted command or an "
+        "agent's turn, even if they can reach other machines.",
+    ),
+]
 _Isolation = Annotated[
     Literal["any", "gvisor", "vm"] | None,
     typer.Option(
@@ -110,6 +118,7 @@ def create(
     isolation: _Isolation = None,
     history: _History = None,
     on_node_loss: _OnNodeLoss = None,
+    repeats: _Repeats = None,
 ) -> None:
     """Create a project. Without options, it has no limits."""
     request = project_pb2.CreateProjectRequest(
@@ -123,6 +132,7 @@ def create(
         isolation=isolation or "",
         history=to_duration(history),
         on_node_loss=on_node_loss or "",
+        repeat_with_network=bool(repeats),
     )
     project = call(settings, lambda stubs: stubs.projects.CreateProject, request)
     write_change(settings.format, project, project.name)
@@ -150,11 +160,12 @@ def update(
     isolation: _Isolation = None,
     history: _History = None,
     on_node_loss: _OnNodeLoss = None,
+    repeats: _Repeats = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
     quota = make_quota(**given)
     changes = (quota.ListFields(), weight, regions, placement, downloads, isolation, on_node_loss)
-    if not any(changes) and history is None:
+    if not any(changes) and history is None and repeats is None:
         raise nothing_to_change()
     request = project_pb2.UpdateProjectRequest(
         name=name,
@@ -166,6 +177,7 @@ def update(
         isolation=isolation or "",
         history=to_duration(history),
         on_node_loss=on_node_loss or "",
+        repeat_with_network=repeats,
     )
     project = call(settings, lambda stubs: stubs.projects.UpdateProject, request)
     write_change(settings.format, project, project.name)

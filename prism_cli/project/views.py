@@ -73,6 +73,8 @@ def info_rows(project: pb.Project) -> list[tuple[str, str]]:
         )
     if project.on_node_loss == "restore":
         lines.append(("On node loss", "restore"))
+    if project.repeat_with_network:
+        lines.append(("Repeats", "also with a network"))
     if project.isolation:
         lines.append(("Isolation", project.isolation))
     if project.independent_regions:

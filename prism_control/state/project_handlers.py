@@ -55,6 +55,7 @@ def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refuse
     row = replace(row, regions=command.regions, placement=command.placement, id=command.project_id)
     row = replace(row, downloads=command.downloads, isolation=command.isolation)
     row = replace(row, history_ms=command.history_ms, restores=command.restores)
+    row = replace(row, repeats=command.repeats)
     return ProjectOk(tables.put_project(row))
 
 
@@ -82,7 +83,8 @@ def update_project(tables: Tables, command: UpdateProject) -> ProjectOk | Refuse
     row = replace(row, downloads=command.downloads or known.downloads, isolation=isolation)
     history_ms = known.history_ms if command.history_ms is None else command.history_ms
     restores = known.restores if command.restores is None else command.restores
-    row = replace(row, history_ms=history_ms, restores=restores)
+    repeats = known.repeats if command.repeats is None else command.repeats
+    row = replace(row, history_ms=history_ms, restores=restores, repeats=repeats)
     is_stricter = not is_isolated(known.isolation, isolation)
     if is_stricter and (refused := _check_all_are_isolated(tables, row)):
         return refused

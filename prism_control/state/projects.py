@@ -106,6 +106,7 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
         isolation: The weakest runtime that its sandboxes may have; empty means any.
         history_ms: The default retention of the history of new sandboxes; 0 means no history.
         restores: Whether new sandboxes are restored after the loss of their node by default.
+        repeats: Whether new sandboxes get `repeat_with_network` by default.
     """
 
     name: str
@@ -123,6 +124,7 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
     isolation: str = ""
     history_ms: int = 0
     restores: bool = False
+    repeats: bool = False
 
 
 class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -139,6 +141,7 @@ class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
     isolation: str = ""
     history_ms: int = 0
     restores: bool = False
+    repeats: bool = False
 
 
 class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
@@ -148,8 +151,8 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
         name: Empty: the default project.
         quota: The new limits; a limit that is UNCHANGED keeps its value.
         weight: The new weight, or UNCHANGED.
-        regions, placement, downloads, isolation, history_ms, restores: As in `ProjectRow`; None
-            means unchanged.
+        regions, placement, downloads, isolation, history_ms, restores, repeats: As in `ProjectRow`;
+            None means unchanged.
     """
 
     name: str
@@ -161,6 +164,7 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
     isolation: str | None = None
     history_ms: int | None = None
     restores: bool | None = None
+    repeats: bool | None = None
 
 
 class DeleteProject(Struct, frozen=True, array_like=True, gc=False, tag=32):

@@ -61,6 +61,7 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     isolation: str = ""
     history_ms: int = 0
     restores: bool = False
+    repeats: bool = False
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

@@ -97,6 +97,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             isolation=_parse_isolation(request.isolation) or "",
             history_ms=_parse_history_ms(request) or 0,
             restores=_parse_restores(request.on_node_loss) or False,
+            repeats=request.repeat_with_network,
         )
         return await self._change(request, context, command)
 
@@ -112,6 +113,9 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             isolation=_parse_isolation(request.isolation),
             history_ms=_parse_history_ms(request),
             restores=_parse_restores(request.on_node_loss),
+            repeats=request.repeat_with_network
+            if request.HasField("repeat_with_network")
+            else None,
         )
         return await self._change(request, context, command)
 
@@ -317,6 +321,7 @@ def _proto(machine: Machine, row: ProjectRow) -> pb.Project:
         downloads=row.downloads,
         history=duration(row.history_ms),
         on_node_loss="restore" if row.restores else "lost",
+        repeat_with_network=row.repeats,
         isolation=row.isolation,
         create_time=timestamp(row.create_ms) if row.name else None,
         usage=pb.ProjectUsage(**asdict(machine.used_by_project(row.name))),

@@ -157,7 +157,7 @@ def _complete_spec(
 def _with_protection(
     spec: Spec, request: sandbox_pb2.CreateSandboxRequest, project: str, machine: Machine
 ) -> Spec:
-    """Return a spec with the defaults of `on_node_loss` and `history` (docs/adr/0253)."""
+    """Return a spec with the defaults for the loss of a node, and of `history` (docs/adr/0253)."""
     row = machine.project(project)
     of_project = OnNodeLoss.RESTORE if row is not None and row.restores else OnNodeLoss.LOST
     default = OnNodeLoss(request.spec.default_on_node_loss or of_project)
@@ -172,6 +172,8 @@ def _with_protection(
         history_ms = history_ms or _RESTORE_HISTORY_MS
     if history_ms and not request.spec.HasField("history"):
         spec = replace(spec, history_ms=history_ms)
+    if row is not None and row.repeats and "repeat_with_network" not in request.spec.reset:
+        spec = specs.with_repeats(spec)
     return spec
 
 

@@ -324,6 +324,13 @@ def _check_parent(parent: sandbox_pb2.StepReference) -> sandbox_pb2.StepReferenc
 
 
 @functools.lru_cache(maxsize=_SPECS_MAX)
+def with_repeats(spec: Spec) -> Spec:
+    """Return a spec with `repeat_with_network`."""
+    proto = sandbox_pb2.SandboxSpec.FromString(spec.for_agent)
+    proto.repeat_with_network = True
+    return replace(spec, for_agent=proto.SerializeToString(deterministic=True))
+
+
 def with_parent(spec: Spec, sandbox_id: str, step: int) -> Spec:
     """Return a spec with this parent, unless the spec has a parent or the new one is invalid."""
     proto = sandbox_pb2.SandboxSpec.FromString(spec.for_agent)

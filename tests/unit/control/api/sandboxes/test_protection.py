@@ -93,6 +93,16 @@ def test_protection_that_was_asked_for_is_never_dropped(options: Any) -> None:
         stored(cluster(restores=True), request, None)
 
 
+@pytest.mark.parametrize("original", [None, RESTORE])
+@pytest.mark.parametrize("repeats", [False, True])
+def test_a_project_allows_repeats_unless_the_sandbox_refuses(repeats: bool, original: Any) -> None:
+    for options, expected in (({}, repeats), ({"repeat_with_network": False}, False)):
+        driver = cluster(restores=True)
+        driver.run(UpdateProject("", NO_QUOTA, 1, repeats=repeats), UpdateProject("", NO_QUOTA, 2))
+        request = make_request("host", options)  # type: ignore[arg-type]
+        assert stored(driver, request, original).repeat_with_network == expected
+
+
 def test_no_variable_makes_a_sandbox_lose_its_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRISM_ON_NODE_LOSS", "reschedule")
     with pytest.raises(InvalidArgumentError, match="use lost or restore"):
