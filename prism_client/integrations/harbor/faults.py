@@ -11,6 +11,7 @@ from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import get_with_usage
 from prism_client.aio.watching import READY, condition_of
+from prism_client.compat import wait_for
 from prism_client.integrations.faults import is_in_recovery
 from prism_contract.causes import DATA_UNAVAILABLE, LEASE_EXPIRED
 from prism_contract.origins import origin_of
@@ -27,7 +28,8 @@ def raise_swallowed_cancellation() -> None:
     `Faults.guard` cannot tell Ctrl-C from a time limit, and may turn both into a fault. Only a time
     limit takes its cancellation back, so the next attempt can tell.
     """
-    if (task := asyncio.current_task()) is not None and task.cancelling():
+    # The SDK's types are those of Python 3.10, which lacks this method.
+    if getattr(asyncio.current_task(), "cancelling", int)():
         raise asyncio.CancelledError
 
 
@@ -104,10 +106,10 @@ class Faults:
     async def _check_time_limit(self) -> None:
         """Raise `RuntimeRequestError` if a lost node has used some of the trial's time."""
         self.raise_earlier()
+        asking = asyncio.gather(*map(self._has_lost_node, self._watched.values()))
         try:
-            async with asyncio.timeout(_ANSWER_S):
-                losses = await asyncio.gather(*map(self._has_lost_node, self._watched.values()))
-        except TimeoutError:
+            losses = await wait_for(asking, _ANSWER_S)
+        except asyncio.TimeoutError:
             losses = [True]
         if any(losses):
             raise self.record("a node was lost, and a time limit has run out")
