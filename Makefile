@@ -217,6 +217,10 @@ providers: install-dev ## Test the providers for agent frameworks: make provider
 harnesses: install-dev ## Check that a killed node changes no score in any harness, as root: make harnesses OPTIONS=--help.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.harnesses.run $(OPTIONS)
 
+.PHONY: harnesses-inside
+harnesses-inside: install-dev ## Kill a node under real agents that Harbor runs, as root: make harnesses-inside OPTIONS=--help.
+	PYTHONPATH=.:proto $(BIN)/python -m tests.harnesses.inside.run $(OPTIONS)
+
 downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh
 	$(BIN)/python -m pytest -rPs $(or $(TESTS),tests/downloads/test_*.py)

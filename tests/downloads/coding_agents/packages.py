@@ -70,6 +70,12 @@ def claude_program() -> Path:
     return _pack(f"@anthropic-ai/claude-code-{_PLATFORM}@{version}")
 
 
+def codex_program() -> Path:
+    """Return the npm package with the executable of Codex, in the Dockerfile's version."""
+    (version,) = re.findall(r"codex@([0-9.]+)", DOCKERFILE.read_text())
+    return _pack(f"@openai/codex@{version}-{_PLATFORM}")
+
+
 def _pack(package: str) -> Path:
     """Return the archive of an npm package. Its package.json is beside it."""
     return next(cached(f"npm-{package.replace('/', '-')}", partial(_fetch, package)).glob("*.tgz"))

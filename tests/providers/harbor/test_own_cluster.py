@@ -364,6 +364,17 @@ def test_each_phase_begins_with_its_own_network_rules(tmp_path: Path) -> None:
         assert reward(run_job(tmp_path / "tasks")["phases"]) == 1
 
 
+def test_a_job_adds_destinations_to_a_task_without_a_network(tmp_path: Path) -> None:
+    address = "198.51.100.3"
+    subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
+    connect = f"bash -c ': < /dev/tcp/{address}/$0'"
+    test = f"{connect} 8081 && ! {connect} 8082"
+    write_task(tmp_path / "tasks" / "added", "host", solution="true", test=test)
+    with socket.create_server((address, 8081)), socket.create_server((address, 8082)):
+        rules = f"allow=example.org:443,{address}:8081"
+        assert reward(run_job(tmp_path / "tasks", "--ek", rules)["added"]) == 1
+
+
 def test_trials_and_builds_replay_what_their_rules_allow(
     tmp_path: Path, prism: Prism, debian: str
 ) -> None:

@@ -1,0 +1,1 @@
+"""Runs real agents with Harbor while their node is killed: `make harnesses-inside`."""
