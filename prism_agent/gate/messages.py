@@ -81,6 +81,12 @@ def explain(refusal: Refusal, key: int) -> str:
     return f"{text}. This call was not carried out: repeat it"
 
 
+def interrupted(loss: Loss) -> str:
+    """Return the first call that a loss has cut off, or an empty text."""
+    others = (Exposure.GAP, Exposure.BACKGROUND)
+    return next((it.text for it in loss.calls if it.exposure not in others), "")
+
+
 def lost_programs(loss: Loss) -> list[str]:
     """Return the commands and programs that were running."""
     commands = (it.text for it in loss.calls if it.text and it.exposure is not Exposure.GAP)

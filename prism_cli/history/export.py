@@ -39,6 +39,7 @@ _IN_EACH_LINE: Final = (
     "metadata",
     "recoveries",
     "noticed_recoveries",
+    "resumed_recoveries",
 )
 
 

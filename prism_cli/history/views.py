@@ -53,14 +53,20 @@ def _first_scores(history: pb.History) -> str:
 
 
 def _fault(history: pb.History) -> str:
+    if "repeated_as" in history.metadata:
+        return "repeated"
     if history.cluster_fault or not history.recoveries:
         return history.cluster_fault
-    return "noticed" if history.noticed_recoveries else "hidden"
+    if history.noticed_recoveries:
+        return "noticed"
+    return "resumed" if history.resumed_recoveries else "hidden"
 
 
 def _recoveries(history: pb.History) -> str:
     noticed = history.noticed_recoveries
-    return f"{history.recoveries - noticed} hidden, {noticed} noticed by a caller"
+    resumed = history.resumed_recoveries
+    hidden = history.recoveries - noticed - resumed
+    return f"{hidden} hidden, {resumed} resumed, {noticed} noticed by a caller"
 
 
 def metadata_column(key: str) -> Column:
@@ -103,6 +109,8 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
         facts.append(("Cluster fault", history.cluster_fault))
     if history.recoveries:
         facts.append(("Recoveries", _recoveries(history)))
+    if history.turns:
+        facts.append(("Turns", str(history.turns)))
     return [
         *facts,
         ("Last step", str(history.last_step)),
@@ -155,7 +163,7 @@ def _start_time(step: pb.Step) -> str:
 
 
 def _duration(step: pb.Step) -> str:
-    if not step.argv or step.kind == pb.STEP_KIND_MARK:
+    if not step.argv or step.kind not in (pb.STEP_KIND_COMMAND, pb.STEP_KIND_FILE_CALL):
         return ""
     seconds = (step.end_time.ToNanoseconds() - step.start_time.ToNanoseconds()) / 1e9
     return f"{seconds:.1f}s" if 1 <= seconds < 10 else format_duration(seconds)
@@ -169,6 +177,10 @@ def _status(step: pb.Step) -> str:
         return "unknown" if step.reason == OutcomeUnknownError.reason else "failed"
     if step.kind == pb.STEP_KIND_MARK:
         return "claimed"
+    if step.kind == pb.STEP_KIND_TURN:
+        return "turn"
+    if step.kind == pb.STEP_KIND_NOTICE and step.argv:
+        return "interrupted"
     return "unknown" if step.kind == pb.STEP_KIND_COMMAND else ""
 
 
@@ -182,16 +194,27 @@ def _files(step: pb.Step) -> str:
         return "GAP"
     if not step.changed_paths:
         return str(step.changed_count or "")
+    count = step.changed_count - step.generated_count
+    if step.generated_count and not count:
+        return f"({step.generated_count} generated)"
     name = _truncate(posixpath.basename(step.changed_paths[0]), _FILE_LENGTH)
-    return f"{name} +{step.changed_count - 1}" if step.changed_count > 1 else name
+    return f"{name} +{count - 1}" if count > 1 else name
 
 
 def _command_or_message(step: pb.Step) -> str:
-    return _truncate(command_of(step), _COMMAND_LENGTH) if step.argv else f"[{step.message}]"
+    if not step.argv or step.kind == pb.STEP_KIND_NOTICE:  # a notice's message names its commands
+        return f"[{step.message}]"
+    is_resumed = step.resumes and step.kind == pb.STEP_KIND_COMMAND
+    return ("[resumed] " if is_resumed else "") + _truncate(command_of(step), _COMMAND_LENGTH)
+
+
+def _overlaps(step: pb.Step) -> bool:
+    """Return whether an overlap is worth a mark. A turn always overlaps with its agent."""
+    return step.overlaps and step.kind != pb.STEP_KIND_TURN
 
 
 STEP_COLUMNS: Final = (
-    Column("STEP", lambda step: f"{step.number}{'*' if step.overlaps else ''}"),
+    Column("STEP", lambda step: f"{step.number}{'*' if _overlaps(step) else ''}"),
     Column("TIME", _start_time),
     Column("TOOK", _duration),
     Column("EXIT", _status),
@@ -209,7 +232,7 @@ def legend(steps: Iterable[pb.Step]) -> list[str]:
         if is_skipped(expected, step):
             lines[_SKIPPED] = None
         expected = step.number + 1
-        if step.overlaps:
+        if _overlaps(step):
             lines["*: other commands or marks came at the same time, and may share its changes"] = (
                 None
             )
@@ -229,6 +252,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     command = command_of(step).removesuffix("\n")
     lines = [
         ("Message", step.message),
+        ("Resumed", "the agent has continued its session after a recovery" if step.resumes else ""),
         ("Started", format_time(step.start_time)),
         ("Took", _duration(step)),
         ("Exit", _status(step)),

@@ -24,7 +24,7 @@ from prism_contract.names import is_id, validate_name
 
 logger = logging.getLogger(__name__)
 
-StepKind = Literal["command", "file_call", "mark", "save", "notice", "start", "end"]
+StepKind = Literal["command", "file_call", "mark", "turn", "save", "notice", "start", "end"]
 #: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
 _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
 #: The programs for which these options are followed by a script.
@@ -39,7 +39,7 @@ def kind_of(step: pb.Step) -> StepKind:
 def command_of(step: pb.Step) -> str:
     """Return the command of a step as a string, or "". For `sh -c`, return only the script."""
     argv = step.argv
-    if step.kind == pb.STEP_KIND_MARK:  # the text of a mark needs no shell quoting
+    if step.kind in (pb.STEP_KIND_MARK, pb.STEP_KIND_TURN, pb.STEP_KIND_NOTICE):  # plain texts
         return " ".join(argv)
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].rpartition("/")[2] in _SHELLS
     return argv[-1] if is_script else shlex.join(argv)
@@ -121,7 +121,7 @@ class AsyncStep:
 
     @property
     def kind(self) -> StepKind:
-        """The kind of step: "command", "file_call", "mark", "save", "notice", "start" or "end"."""
+        """One of "command", "file_call", "mark", "turn", "save", "notice", "start" and "end"."""
         return kind_of(self._step)
 
     @property

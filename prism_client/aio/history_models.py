@@ -53,7 +53,10 @@ class HistoryInfo:
         cluster_fault: The fault of the cluster that has ended the sandbox or a command, such as
             NODE_LOST. Empty if there was none, or if the sandbox was restored from its history.
         recoveries: How often the sandbox was restored from its history.
-        noticed_recoveries: How many of these have failed a call. The others were hidden.
+        noticed_recoveries: How many of these have failed a call, and were not resumed.
+        resumed_recoveries: After how many an agent has continued its session. All other recoveries
+            were hidden.
+        turns: How many steps are requests to the sandbox's `model`.
     """
 
     sandbox_id: str
@@ -80,6 +83,8 @@ class HistoryInfo:
     cluster_fault: str
     recoveries: int
     noticed_recoveries: int
+    resumed_recoveries: int
+    turns: int
 
     @classmethod
     def from_proto(cls, history: history_pb2.History) -> "HistoryInfo":
@@ -112,6 +117,8 @@ class HistoryInfo:
             cluster_fault=history.cluster_fault,
             recoveries=history.recoveries,
             noticed_recoveries=history.noticed_recoveries,
+            resumed_recoveries=history.resumed_recoveries,
+            turns=history.turns,
         )
 
 

@@ -1,9 +1,10 @@
 """Decides which failures are scored, and which are repeated (docs/adr/0254)."""
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from prism_client.aio.histories import AsyncHistories
@@ -11,7 +12,7 @@ from prism_client.aio.lifecycle import delete_quietly
 from prism_client.aio.options import SandboxOptions, check_texts
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.causes import NODE_OVERLOADED
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +59,8 @@ class Scoring:
     has_submission: bool = False
     #: The CPU time that the next attempts reserve; 0 until a busy node has caused a timeout.
     _reserved_millicores: int = 0
+    #: The sandboxes of the attempts whose results are stored.
+    _stored_ids: list[str] = field(default_factory=list)
 
     async def run(self) -> float:
         """Return the reward."""
@@ -128,9 +131,16 @@ class Scoring:
         if sandbox is None or self.has_submission or not sandbox.has_history:
             return
         histories = AsyncHistories(sandbox._connection)
+        earlier_ids = self._stored_ids[:]
+        self._stored_ids.append(sandbox.id)
+        if earlier_ids:
+            more["attempt"] = str(len(self._stored_ids))
         metadata = {**more, **(self.metadata or {})}
         try:
             await histories.annotate(sandbox.id, scores=scores, metadata=metadata)
+            for each in earlier_ids:
+                with contextlib.suppress(NotFoundError):  # it can have expired
+                    await histories.annotate(each, metadata={"repeated_as": sandbox.id})
         except InvalidArgumentError:
             raise
         except PrismError as error:

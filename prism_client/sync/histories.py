@@ -35,7 +35,7 @@ class Step:
 
     @property
     def kind(self) -> StepKind:
-        """The kind of step: "command", "file_call", "mark", "save", "notice", "start" or "end"."""
+        """One of "command", "file_call", "mark", "turn", "save", "notice", "start" and "end"."""
         return self._async.kind
 
     @property

@@ -22,7 +22,7 @@ from prism_control.state.archive import PART_HISTORIES_MAX, PartRow
 from prism_daemon_base.files import write_atomically
 
 #: Change the name with the tables. Control nodes then build their indexes again.
-_FILE: Final = "index-2.duckdb"
+_FILE: Final = "index-3.duckdb"
 #: The Raft log is on the same disk, and must never lack space because of a cache.
 _RESERVE_BYTES: Final = 2 * GIB
 _SETTINGS: Final[dict[str, Any]] = {
@@ -45,14 +45,20 @@ _ROWS: Final = """SELECT *, md5_number_lower(sandbox_id) AS id_hash,
     ' ' || array_to_string([it.key || '=' || it.value FOR it IN map_entries(labels)], ' ') || ' '
         AS label_text
     FROM """
+#: Conditions for `repeats` and `disturbed` in prism.history.v1.Statistics.
+IS_REPEAT: Final = "coalesce(try_cast(metadata['attempt'] AS DOUBLE) > 1, false)"
+IS_DISTURBED: Final = f"(cluster_fault != '' OR recoveries > 0 OR {IS_REPEAT})"
 #: Counts the episodes of a table for each part and label. The latest value of a key has rank 1.
-LABEL_COUNTS: Final = """SELECT part, label.key AS key, label.value AS value,
+LABEL_COUNTS: Final = f"""SELECT part, label.key AS key, label.value AS value,
     md5_number_lower(label.key || '=' || label.value) AS label_hash, count(*) AS histories,
     count(*) FILTER (cluster_fault != '') AS faults, count(reward) AS scored,
+    count(*) FILTER (is_trial) AS trials, count(*) FILTER (is_trial AND is_disturbed) AS disturbed,
     sum(reward) AS rewards, max(update_ms) AS last_ms,
     row_number() OVER (PARTITION BY part, key ORDER BY last_ms DESC) AS rank
     FROM (SELECT part, cluster_fault, update_ms, scores['reward'] AS reward,
-        unnest(map_entries(labels)) AS label FROM {}) GROUP BY 1, 2, 3"""
+        metadata['repeated_as'] IS NULL AND metadata['part_of'] IS NULL AS is_trial,
+        {IS_DISTURBED} AS is_disturbed,
+        unnest(map_entries(labels)) AS label FROM {{}}) GROUP BY 1, 2, 3"""
 #: A mask, with one bit for each history, that hides a whole part that the manifest does not have.
 _ALL_REMOVED: Final = b"\xff" * (PART_HISTORIES_MAX // 8)
 

@@ -40,7 +40,7 @@ class Field(NamedTuple):
 
 _NUMBERS: Final = (
     "last_step", "commands", "failed_commands", "gaps", "last_exit_code", "data_bytes",
-    "peak_memory_bytes", "recoveries", "noticed_recoveries",
+    "peak_memory_bytes", "recoveries", "noticed_recoveries", "resumed_recoveries", "turns",
 )  # fmt: skip
 _FIELDS: Final = {
     **{it: Field(it, "text") for it in ("sandbox_id", "sandbox_name", "image", "cluster_fault")},

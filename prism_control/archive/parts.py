@@ -55,6 +55,8 @@ class Facts(msgspec.Struct, gc=False, kw_only=True):
     cluster_fault: str
     recoveries: int
     noticed_recoveries: int = 0
+    resumed_recoveries: int = 0
+    turns: int = 0
     last_step: int = 0
     commands: int = 0
     failed_commands: int = 0
@@ -116,14 +118,19 @@ def facts_of(episode: Episode) -> Facts:
     )
     # The time on one node can have several streams and notices.
     noticed_epochs: set[int] = set()
+    resumed_epochs: set[int] = set()
     for position, stream in enumerate(map(StreamSummary.FromString, episode.summaries)):
         if stream.has_notice:
             noticed_epochs.add(row.streams[position].placed_epoch)
+        if stream.has_resumed and noticed_epochs:
+            # The continuing command answers the latest notice, even if it has run on a later node.
+            resumed_epochs.add(max(noticed_epochs))
         facts.warning = facts.warning or stream.problem
         facts.lacks_paths |= stream.has_unknown_changes or bool(facts.warning)
         if stream.steps:
             _add_stream(facts, stream)
-    facts.noticed_recoveries = min(len(noticed_epochs), row.recoveries)
+    facts.noticed_recoveries = min(len(noticed_epochs - resumed_epochs), row.recoveries)
+    facts.resumed_recoveries = min(len(resumed_epochs), row.recoveries - facts.noticed_recoveries)
     return facts
 
 
@@ -132,6 +139,7 @@ def _add_stream(facts: Facts, stream: StreamSummary) -> None:
     facts.last_step = max(facts.last_step, stream.last_step)
     facts.gaps += stream.last_step + 1 - stream.first_step - stream.steps_with_files
     facts.data_bytes += stream.size_bytes
+    facts.turns += stream.turns
     facts.paths = [*dict.fromkeys((*facts.paths, *stream.changed_paths))]
     if stream.commands:
         facts.commands += stream.commands

@@ -15,7 +15,13 @@ from prism.history.v1 import history_pb2 as pb
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
 from prism_control.archive import filters
-from prism_control.archive.database import LABEL_COUNTS, Database, number_list
+from prism_control.archive.database import (
+    IS_DISTURBED,
+    IS_REPEAT,
+    LABEL_COUNTS,
+    Database,
+    number_list,
+)
 from prism_control.archive.protocol import QUERY_TIMEOUT_S, Query, Reply
 
 #: A page ends early at this size of its episodes, so that it fits into one message.
@@ -37,13 +43,15 @@ _STATISTICS: Final = {
     "histories": "count(*)", "scored": "count(score)", "mean_score": "avg(score)",
     "min_score": "min(score)", "max_score": "max(score)", "cluster_faults": "count_if(has_fault)",
     "mean_cpu_s": "avg(cpu_us) / 1e6",
-    "hidden_recoveries": "count_if(is_restored AND NOT is_noticed)",
+    "hidden_recoveries": "count_if(is_restored AND NOT is_noticed AND NOT is_resumed)",
     "noticed_recoveries": "count_if(is_noticed)",
+    "resumed_recoveries": "count_if(is_resumed AND NOT is_noticed)",
+    "repeats": "count_if(is_repeat)", "disturbed": "count_if(is_disturbed)",
 }  # fmt: skip
 _AGGREGATES: Final = ", ".join(f"{sql} AS {name}" for name, sql in _STATISTICS.items())
 #: Matches the names of the fields whose values come from nodes.
 _FROM_STEPS: Final = re.compile(
-    r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault|noticed_"
+    r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault|_recoveries|turns"
 )
 _Selection = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest
 
@@ -194,6 +202,8 @@ class Search:
         score = f"scores[{self._values.add(response.score)}]"
         columns = f"{score} AS score, cluster_fault != '' AS has_fault, cpu_us"
         columns += ", recoveries > 0 AS is_restored, noticed_recoveries > 0 AS is_noticed"
+        columns += f", resumed_recoveries > 0 AS is_resumed, {IS_REPEAT} AS is_repeat"
+        columns += f", {IS_DISTURBED} AS is_disturbed"
         response.bucket_s = bucket_s = self._choose_bucket_s(table)
         keys = f"create_ms // {1000 * bucket_s} AS bucket, {group}::TEXT AS name"
         order = filters.mixed_sort_key(name, self._values) if name == "name" else name
@@ -277,13 +287,20 @@ class Search:
                 row_number() OVER (PARTITION BY key ORDER BY at_ms DESC) AS place
                 FROM counts WHERE rank <= 100 GROUP BY 1, 2 QUALIFY place <= 100
                 ORDER BY place, at_ms DESC LIMIT 1000)
-            SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored), max(last_ms)
+            SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored), max(last_ms),
+                sum(trials), sum(disturbed)
             FROM counts SEMI JOIN latest USING (label_hash) GROUP BY 1, 2 ORDER BY 6 DESC, 1, 2""")
         total = self._count(table) + sum(it.count for it in whole.values())
         response = pb.CountHistoriesResponse(total_size=total)
-        for key, value, histories, faults, reward, last_ms in rows:
+        for key, value, histories, faults, reward, last_ms, trials, disturbed in rows:
             response.labels.add(
-                key=key, value=value, histories=histories, cluster_faults=faults, mean_reward=reward
+                key=key,
+                value=value,
+                histories=histories,
+                cluster_faults=faults,
+                mean_reward=reward,
+                trials=trials,
+                disturbed_trials=disturbed,
             ).update_time.FromMilliseconds(last_ms)
         return Reply(response=response.SerializeToString())
 

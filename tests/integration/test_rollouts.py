@@ -49,7 +49,9 @@ async def test_only_the_attempt_that_counts_has_a_reward(
     assert await getattr(prism, method)(work, **options) == rewards[-1]
     histories = [await prism.histories.get(it.id) for it in work.sandboxes]
     assert [it.scores.get("reward") for it in histories] == rewards
-    assert histories[0].metadata == {"task": "a", "error": reasons[0]}
+    repeat = {"repeated_as": histories[-1].sandbox_id} if len(rewards) > 1 else {}
+    assert histories[0].metadata == {"task": "a", "error": reasons[0], **repeat}
+    assert histories[-1].metadata.get("attempt", "1") == str(len(rewards))
     reserved = work.sandboxes[-1]._sandbox.spec.limits.reserved_cpu_millicores  # noqa: SLF001
     assert reserved == (250 if method == "grade" else 0)
     assert {it.state for it in await prism.sandboxes()} <= {"DELETING", "DELETED"}

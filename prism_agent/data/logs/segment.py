@@ -57,6 +57,10 @@ LACKED_DATA: Final = 1 << 9
 NOTICE: Final = 1 << 10
 #: The command has ended with the reason LEASE_EXPIRED.
 LACKED_LEASE: Final = 1 << 11
+#: The step is a command that has continued an agent's session, or one of its turns.
+RESUMES: Final = 1 << 12
+#: The step records a request to the model.
+TURN: Final = 1 << 13
 #: A start with files that are not those of a step of the same sandbox. Diffs compare with it.
 IS_ORIGIN: Final = 1 << 14
 #: With `HAS_FILES`: some directories are left out. Diffs work, but nothing can start from the step.

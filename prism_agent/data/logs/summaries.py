@@ -134,6 +134,8 @@ def _count(entries: Sequence[Entry], unfit: set[int]) -> steps_pb2.StreamSummary
         lacked_data=any(it.flags & segment.LACKED_DATA for it in entries),
         lacked_lease=any(it.flags & segment.LACKED_LEASE for it in entries),
         has_notice=any(it.flags & segment.NOTICE for it in entries),
+        has_resumed=any(it.flags & segment.RESUMES for it in entries),
+        turns=sum(1 for it in entries if it.flags & segment.TURN),
         origin_step=max((it.number for it in entries if it.flags & segment.IS_ORIGIN), default=0),
         has_ended=bool(entries[-1].flags & segment.END),
     )

@@ -102,6 +102,8 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     detached: bool = False
     #: Its client starts it again after a recovery, like a start command.
     restarts: bool = False
+    #: It continues the session of an agent after a recovery.
+    resumes: bool = False
     #: The request has set environment variables. Their values are not stored.
     has_variables: bool = False
     #: Seconds after which the supervisor ends the exec; 0 means no time limit.

@@ -196,6 +196,7 @@ class ExecManager(ExecTracker):
             omit_from_logs=start.omit_from_logs,
             detached=start.detach,
             restarts=start.restarts and self.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE,
+            resumes=start.resumes,
             has_variables=has_variables,
             timeout_s=start.timeout.ToNanoseconds() / 1e9 if start.HasField("timeout") else 0.0,
             cpu_time_ns=start.cpu_time.ToNanoseconds() if start.HasField("cpu_time") else 0,

@@ -67,6 +67,7 @@ def step_of_exec(exec_: Exec) -> pb.Step:
         exec_id=record.exec_id,
         exit=status,
         output_bytes=header.sequence if header else 0,
+        resumes=record.resumes,
     )
     set_time(step.start_time, record.start_time_s)
     if header is not None and status is not None:
@@ -236,6 +237,7 @@ def _add_paths(
     if changed is None:
         return b"", False
     step.changed_count = len(changed.paths)
+    step.generated_count = changed.generated_count
     if not text:
         return b"", changed.is_complete and not changed.paths
     *first, rest = text.split("\0", texts.PATHS_MAX)
@@ -284,6 +286,10 @@ def _append(
         flags |= segment.LACKED_LEASE
     if step.kind == pb.STEP_KIND_NOTICE:
         flags |= segment.NOTICE
+    if step.kind == pb.STEP_KIND_TURN:
+        flags |= segment.TURN
+    if step.resumes:
+        flags |= segment.RESUMES
     now_ms = time.time_ns() // 1_000_000
     usage = step.exit.usage
     entry = segment.Entry(

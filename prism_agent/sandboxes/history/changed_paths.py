@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import re
 import time
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -23,13 +24,21 @@ from prism_contract.errors import PrismError
 _CPU_S_MAX: Final = 10.0
 #: The limits of the list are checked after this many paths of one directory.
 _PART_PATHS: Final = 256
+#: Caches, Git's data, and the files that agents keep for themselves. The console has a copy.
+GENERATED: Final = re.compile(
+    rb"/(__pycache__|node_modules|\.(git|npm|cache|[a-z]+_cache|codex|claude))(/|$)|\.pyc$|^/logs/agent/"
+)
 
 
 class ChangedPaths(NamedTuple):
-    """Sorted absolute paths, and whether these are all that a step has changed."""
+    """Absolute paths, and whether these are all that a step has changed.
+
+    The last `generated_count` paths are generated. Both parts are sorted.
+    """
 
     paths: list[bytes]
     is_complete: bool
+    generated_count: int = 0
 
 
 class _QuickComparison(Comparison):
@@ -93,6 +102,7 @@ def list_changed_paths(
     """
     old, new, read = trees
     paths = list[bytes]()
+    generated = list[bytes]()
     size_bytes = 0
     end_s = time.thread_time() + _CPU_S_MAX
 
@@ -109,7 +119,8 @@ def list_changed_paths(
         size_bytes += sum([it if it > PATH_BYTES_MIN else PATH_BYTES_MIN for it in map(len, more)])
         check_allowance()
         check()
-        paths.extend(more)
+        for path in more:
+            (generated if GENERATED.search(path) else paths).append(path)
 
     try:
         with contextlib.closing(ImageFiles()) as files:
@@ -121,6 +132,7 @@ def list_changed_paths(
             comparison.on_paths = add
             for each in comparison.below(b""):
                 add([b"/" + each.path])
+        is_complete = not comparison.has_omitted
     except (OSError, PrismError):
-        return ChangedPaths(sorted(paths), is_complete=False)
-    return ChangedPaths(sorted(paths), is_complete=not comparison.has_omitted)
+        is_complete = False
+    return ChangedPaths(sorted(paths) + sorted(generated), is_complete, len(generated))

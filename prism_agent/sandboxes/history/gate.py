@@ -203,7 +203,7 @@ class Gate:
         if not decision.loss:
             await self.fail(text)
         if decision.is_new:
-            self._add_notice(messages.describe(decision.loss))
+            self._add_notice(messages.describe(decision.loss), messages.interrupted(decision.loss))
         await self.commit()
         raise self._error(text, decision.loss, key)
 
@@ -213,10 +213,10 @@ class Gate:
         await self.commit()
         raise self._error(text)
 
-    def _add_notice(self, text: str) -> None:
+    def _add_notice(self, text: str, command: str = "") -> None:
         extra = {"sandbox": self._handle.record.sandbox_id}
         logger.info("a recovery could not be hidden from a caller", extra=extra)
-        self.recorder.add_notice(text)
+        self.recorder.add_notice(text, command)
 
     def _error(self, text: str, reported: Loss | None = None, key: int = 0) -> SandboxRestoredError:
         """Return an error. With a `reported` loss, it moves its client to the present epoch."""

@@ -367,13 +367,14 @@ class Recorder:
             step.overlaps = self._running.split()
             self._add(step)
 
-    def add_notice(self, loss: str) -> None:
-        """Record that a caller is told of a loss."""
+    def add_notice(self, loss: str, command: str = "") -> None:
+        """Record that a caller is told of a loss, which may have interrupted a command."""
         if not self.has_ended:
             step = _new_step(pb.STEP_KIND_NOTICE)
             step.end_time.CopyFrom(step.start_time)
             step.reason = SandboxRestoredError.reason
             step.message = loss
+            step.argv.extend([command] if command else [])
             self.require_copy(self._add(step))
 
     # ── steps ──
@@ -524,6 +525,7 @@ class Recorder:
             raise SandboxGoneError("the sandbox ended")
         step = _new_step(pb.STEP_KIND_TURN if is_turn else pb.STEP_KIND_MARK)
         step.argv.extend(claim)
+        step.resumes = is_turn and any(it.record.resumes for it in self.handle.execs.last_running())
         step.end_time.CopyFrom(step.start_time)
         step.overlaps = self._running.split()
         step.message = (

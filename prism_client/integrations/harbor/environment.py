@@ -43,7 +43,7 @@ from prism_client.compose.variables import read_limited
 from prism_client.integrations.harbor.commands import run_command
 from prism_client.integrations.harbor.faults import Faults, raise_swallowed_cancellation
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options
-from prism_client.integrations.harbor.plugin import note_sandbox
+from prism_client.integrations.harbor.plugin import note_sandboxes
 from prism_client.integrations.harbor.transfers import TRANSFER_PATTERN, check_unpacked_size
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.task_images import ensure_image, with_built_images
@@ -274,7 +274,7 @@ class PrismEnvironment(BaseEnvironment):
             self._services = {each.name: self._complete(each) for each in project.services}
             await self._start_services(Project(name, tuple(self._services.values())))
             self._is_start_unfinished = False
-            note_sandbox(self.context_id, self.sandbox)
+            note_sandboxes(self.context_id, [self.sandbox, *self._sandboxes.values()])
             if workdir := self.task_env_config.workdir:
                 await self.sandbox.files.make_directory(workdir)
             await self._upload_environment_dir_after_start()

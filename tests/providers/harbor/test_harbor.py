@@ -225,6 +225,9 @@ def test_the_plugin_gives_each_reward_to_the_sandbox_of_the_agent(tmp_path: Path
     with Prism() as prism:
         found = prism.histories.list(labels={"harbor-job": job}, filter="metadata.task:*")
         assert all(prism.history(each.sandbox_id, search="solve.sh") for each in found)
+        (verifier,) = prism.histories.list(labels={"harbor-job": job}, filter="metadata.part_of:*")
+        assert prism.histories.get(verifier.metadata["part_of"]).metadata["task"] == "separate"
+    assert {each.metadata["agent"] for each in found} == {"oracle"}
     assert {each.metadata["task"]: (each.scores, each.metadata.get("error")) for each in found} == {
         "wrong": ({"reward": 0}, None),
         "separate": ({"reward": 1}, None),

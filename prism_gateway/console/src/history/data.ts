@@ -23,6 +23,8 @@ export interface History {
   clusterFault?: string;
   recoveries?: number;
   noticedRecoveries?: number;
+  resumedRecoveries?: number;
+  turns?: number;
   dataBytes?: number;
   protectionLag?: ProtectionLag;
   /** Why the numbers may be too low. */
@@ -49,6 +51,10 @@ export interface Step {
   overlaps?: boolean;
   changedPaths?: string[];
   changedCount?: number;
+  /** These come last in `changedPaths`. */
+  generatedCount?: number;
+  programs?: string[];
+  resumes?: boolean;
   addedBytes?: number;
 }
 
@@ -75,6 +81,8 @@ const PAGE_SIZE = 1000;
 const READERS = 4;
 
 export const numberOf = (step: Step): number => step.number ?? 0;
+
+export const isTurn = (step: Step): boolean => step.kind === "STEP_KIND_TURN";
 
 export const secondsOf = ({ startTime = "", endTime = "" }: Step): number =>
   Math.max(0, Date.parse(endTime) - Date.parse(startTime)) / 1000 || 0;

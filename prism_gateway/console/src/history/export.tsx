@@ -26,6 +26,7 @@ function record(history: History, step: Step): object {
     metadata: history.metadata ?? {},
     recoveries: history.recoveries ?? 0,
     noticed_recoveries: history.noticedRecoveries ?? 0,
+    resumed_recoveries: history.resumedRecoveries ?? 0,
     step: numberOf(step),
     kind: step.kind?.replace("STEP_KIND_", "").toLowerCase(),
     command: rawCommandOf(step),
@@ -48,8 +49,10 @@ function record(history: History, step: Step): object {
     previous_snapshot: step.previousSnapshot ?? "",
     gap: step.gap ?? "",
     overlaps: step.overlaps ?? false,
+    resumes: step.resumes ?? false,
     changed_paths: step.changedPaths ?? [],
     changed_count: step.changedCount ?? 0,
+    generated_count: step.generatedCount ?? 0,
     added_bytes: step.addedBytes ?? 0,
   };
 }

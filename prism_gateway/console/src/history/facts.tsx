@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 import { get, link, encodeSegment } from "../api";
 import { bytes, count, dateTime, enumLabel, escapeControls, plural, shortImage, until } from "../format";
 import { userLabels } from "../labels";
+import { equals } from "../run/view";
 import { useData } from "../state";
 import type { History, HistoryPage, StepPage } from "./data";
 import { commandOf, elapsed, outputOf, resultOf, scoreText } from "./texts";
@@ -18,8 +19,14 @@ const sorted = <T,>(map: Record<string, T> = {}): [string, T][] =>
 export const Fault = ({ history: { clusterFault } }: { history: History }) =>
   clusterFault ? <span class="label bad" title="A fault of the cluster">{escapeControls(enumLabel(clusterFault, "").toLowerCase())}</span> : null;
 
+/** Returns the URL of all histories of a trial, for the id of its last attempt. */
+export const trialLink = (id: string): string =>
+  link("histories", { filter: ["sandbox_id", "metadata.repeated_as", "metadata.part_of"].map((field) => equals(field, id)).join(" OR "), all: "1" });
+
 export function Recovery({ history }: { history: History }) {
+  if (history.metadata?.repeated_as) return <span class="label warn" title="The harness has begun this trial again">repeated</span>;
   if (history.noticedRecoveries) return <span class="label warn" title="A call has failed, so the score may differ">noticed recovery</span>;
+  if (history.resumedRecoveries) return <span class="label" title="The agent has continued its session from its last turn">resumed</span>;
   return history.recoveries ? <span class="label" title="Calls only took longer">hidden recovery</span> : null;
 }
 
@@ -37,6 +44,7 @@ export function Outcome({ history }: { history: History }) {
 /** The search for branches waits for `hasSteps`, because the server would make the steps wait for it. */
 export function Facts({ history, hasSteps }: { history: History; hasSteps: boolean }) {
   const { parent, clusterFault } = history;
+  const { attempt, repeated_as: lastId, part_of: mainId } = history.metadata ?? {};
   return (
     <>
       <Totals history={history} />
@@ -48,6 +56,9 @@ export function Facts({ history, hasSteps }: { history: History; hasSteps: boole
           </a>.
         </p>
       )}
+      {lastId && <p class="summary">This attempt does not count: the harness has <a href={link(`histories/${encodeSegment(lastId)}`)}>repeated the trial</a>.</p>}
+      {!lastId && Number(attempt) > 1 && <p class="summary">This is attempt {Number(attempt)} of its trial. <a href={trialLink(history.sandboxId)}>Show all attempts</a></p>}
+      {mainId && <p class="summary">This sandbox is a part of <a href={link(`histories/${encodeSegment(mainId)}`)}>a trial</a>.</p>}
       {clusterFault && <div class="problem"><p>A fault of the cluster has ended this episode or one of its commands: {escapeControls(clusterFault)}.</p></div>}
       <div class="about">
         <Pairs title="Scores" pairs={sorted(history.scores)} />
@@ -59,12 +70,15 @@ export function Facts({ history, hasSteps }: { history: History; hasSteps: boole
 }
 
 function Totals({ history }: { history: History }) {
+  const { recoveries = 0, resumedRecoveries: resumed = 0, noticedRecoveries: noticed = 0 } = history;
+  const outcomes = Object.entries({ hidden: recoveries - resumed - noticed, resumed, noticed }).filter(([, number]) => number);
   const facts = [
     `Image ${shortImage(history.image || "host")}`,
     plural(history.commands, "command"),
+    history.turns && plural(history.turns, "turn"),
     `CPU ${elapsed(history.cpuS ?? 0)}`,
     history.gaps && plural(history.gaps, "gap"),
-    history.recoveries && `restored ${plural(history.recoveries, "time")}`,
+    recoveries && `restored ${plural(recoveries, "time")} (${outcomes.map(([name, number]) => `${number} ${name}`).join(", ")})`,
     bytes(history.dataBytes),
     `created ${dateTime(history.createTime)}`,
     history.expireTime && `expires ${until(history.expireTime)}`,

@@ -6,7 +6,7 @@ import { useRole } from "../roles";
 import { ChangeList } from "../sandbox/changes";
 import { useData } from "../state";
 import { Loading, Problem } from "../ui";
-import { type History, numberOf, readSteps, secondsOf, type Step } from "./data";
+import { type History, isTurn, numberOf, readSteps, secondsOf, type Step } from "./data";
 import { ShellButton, stepOf } from "./shell";
 import { commandOf, elapsed, outputOf, resultOf } from "./texts";
 
@@ -37,17 +37,21 @@ export function FullRow({ kind, children }: { kind: string; children: ComponentC
   return <tr class={kind}><td colSpan={isPhone ? 3 : 6}>{children}</td></tr>;
 }
 
+const isCall = ({ kind }: Step): boolean => kind === "STEP_KIND_COMMAND" || kind === "STEP_KIND_FILE_CALL";
+
 interface StepProps {
   history: History;
   step: Step;
   search: string;
+  /** For a turn: its position among the turns, from 1, if that is known. */
+  turn?: number;
   /** Each new value opens the row, and scrolls to it. */
   request?: object;
   onOpen?: (number: number) => void;
 }
 
 /** Each row has its own state, so a click does not render a thousand others again. */
-export function StepRow({ history, step, search, request, onOpen }: StepProps) {
+export function StepRow({ history, step, search, turn, request, onOpen }: StepProps) {
   const [isOpen, setOpen] = useState(false);
   const element = useRef<HTMLTableRowElement>(null);
   useEffect(() => {
@@ -63,25 +67,29 @@ export function StepRow({ history, step, search, request, onOpen }: StepProps) {
   };
   const [result, colour] = resultOf(step);
   const command = commandOf(step);
-  const path = step.changedPaths?.[0] ?? "";
-  const others = (step.changedCount ?? 0) - 1;
+  const { changedCount = 0, generatedCount = 0 } = step;
+  const others = changedCount - generatedCount - 1;
+  const [first = ""] = step.changedPaths ?? [];
+  const path = others >= 0 || (search && first.includes(search)) ? first : "";
   return (
     <>
       <tr ref={element} class={isOpen ? "step open" : "step"} onClick={toggle}>
         <td class="quiet">{numberOf(step)}</td>
         <td>
           <button type="button" class={command ? "mono" : "quiet"} aria-expanded={isOpen}>
-            {command || escapeControls(step.message ?? "") || result}
+            {step.resumes && !isTurn(step) && <b>Resumed: </b>}
+            {turn ? <><b>Turn {turn}</b> <span class="quiet">{command}</span></> : command || escapeControls(step.message ?? "") || result}
           </button>
         </td>
         <td><span class={`state ${colour}`}>{result}</span></td>
         <td class="wide">
           {step.gap && <span class="label warn">gap</span>}
-          {step.overlaps && <span class="label">overlaps</span>}
+          {step.overlaps && !isTurn(step) && <span class="label">overlaps</span>}
           {path && <span class="mono" title={escapeControls(path)}>{escapeControls(path.slice(path.lastIndexOf("/") + 1))}</span>}
           {others > 0 && <small> +{count(others)}</small>}
+          {generatedCount > 0 && <small> ({count(generatedCount)} generated)</small>}
         </td>
-        <td class="wide end">{command && elapsed(secondsOf(step))}</td>
+        <td class="wide end">{(isCall(step) || turn) && elapsed(secondsOf(step))}</td>
         <td class="wide end">{!!step.exit?.usage?.peakMemoryBytes && bytes(step.exit.usage.peakMemoryBytes)}</td>
       </tr>
       {isOpen && <FullRow kind="details"><Details history={history} brief={step} search={search} onLoad={onLoad} /></FullRow>}
@@ -105,20 +113,22 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   const usage = exit?.usage;
   const facts = [
     dateTime(brief.startTime),
-    brief.kind !== "STEP_KIND_MARK" && brief.argv?.length && `took ${elapsed(secondsOf(brief))}`,
+    isCall(brief) && `took ${elapsed(secondsOf(brief))}`,
     usage?.cpuTime && `CPU ${elapsed(parseFloat(usage.cpuTime))}`,
     usage?.peakMemoryBytes && `memory ${bytes(usage.peakMemoryBytes)}`,
     usage?.writtenBytes && `wrote ${bytes(usage.writtenBytes)}`,
     brief.kind === "STEP_KIND_COMMAND" && step && !step.output && (step.outputBytes ? "its output was not kept" : "no output"),
   ];
   const notes = [
-    brief.message,
+    isTurn(brief) ? "A request to the model. The step has the changes from before it." : brief.message,
+    brief.resumes && "The agent has continued its own session after the loss of a node.",
+    isTurn(brief) && brief.programs?.length && `Running besides the agent: ${brief.programs.join(", ")}`,
     exit?.reason && `${enumLabel(exit.reason, "")}.`,
     usage?.oomKills && `Processes that were killed for lack of memory: ${count(usage.oomKills)}.`,
     brief.gap && (snapshot
       ? `Only a part of the files of this step was saved: ${brief.gap}.`
       : `The files of this step were not saved: ${brief.gap}. Its changes are included in the next saved step.`),
-    brief.overlaps && "Other commands or file calls ran at the same time, or a program marked steps. A change may belong to another step.",
+    brief.overlaps && !isTurn(brief) && "Other commands or file calls ran at the same time, or a program marked steps. A change may belong to another step.",
     previousSnapshot && stepOf(previousSnapshot) !== number - 1
       && `The changes are relative to step ${stepOf(previousSnapshot)}, the last earlier step whose files were saved.`,
   ];

@@ -8,7 +8,7 @@ const SHELL = /(^|\/)(sh|ash|bash|dash|fish|ksh|zsh)$/;
 
 /** Returns the command of a step as one string. For `sh -c`, returns only the script. */
 export function rawCommandOf({ argv = [], kind }: Step): string {
-  if (kind === "STEP_KIND_MARK") return argv.join(" ");
+  if (["STEP_KIND_MARK", "STEP_KIND_TURN", "STEP_KIND_NOTICE"].includes(kind!)) return argv.join(" ");
   const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && SHELL.test(argv[0]);
   return isScript ? argv[argv.length - 1] : argv.map(quote).join(" ");
 }
@@ -37,9 +37,10 @@ export function scoreText(value: number | undefined): string {
 }
 
 /** Returns the label and the colour for the result of a step. */
-export function resultOf({ kind, exit, reason }: Step): [text: string, colour: string] {
+export function resultOf({ kind, exit, reason, argv }: Step): [text: string, colour: string] {
   if (kind === "STEP_KIND_START") return reason === "SANDBOX_RESTORED" ? ["Recovery", "warn"] : ["Start", "still"];
-  if (kind === "STEP_KIND_NOTICE") return ["Loss", "bad"];
+  if (kind === "STEP_KIND_NOTICE") return argv?.length ? ["Interrupted", "warn"] : ["Loss", "bad"];
+  if (kind === "STEP_KIND_TURN") return ["Turn", "still"];
   if (kind === "STEP_KIND_SAVE") return ["Saved", "still"];
   if (kind === "STEP_KIND_END") return ["End", "still"];
   if (kind === "STEP_KIND_MARK") return ["Claimed", "still"];

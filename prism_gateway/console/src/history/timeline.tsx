@@ -6,7 +6,7 @@ import { bytes, count, escapeControls } from "../format";
 import { type Route, replaceRoute, useData } from "../state";
 import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
 import { Chart, INTERVALS_MAX, percent, roundStep, valueAxis } from "./chart";
-import { type History, numberOf, readSteps, secondsOf, type Step } from "./data";
+import { type History, isTurn, numberOf, readSteps, secondsOf, type Step } from "./data";
 import { Export } from "./export";
 import { Facts } from "./facts";
 import { ProtectionWarning } from "./protection";
@@ -32,6 +32,8 @@ async function loadSteps(id: string, firstStep: number, search: string, signal: 
     warning ||= page.warning;
     if (steps.length > ROWS_MAX) break;
   }
+  // A turn is only a moment. Show the time since the previous step, in which the model and its tools have worked.
+  if (!search) steps.forEach((step, at) => at && isTurn(step) && (step.startTime = steps[at - 1].endTime));
   return { steps: steps.slice(0, ROWS_MAX), hasMore: steps.length > ROWS_MAX, warning };
 }
 
@@ -63,6 +65,7 @@ export function Timeline({ route }: { route: Route }) {
   };
   const error = found.error ?? loaded.error;
   const { steps = [], hasMore, warning } = loaded.data ?? {};
+  const turns = new Map((search || from ? [] : steps.filter(isTurn)).map((step, at) => [step, at + 1]));
   const after = (index: number) => (index ? numberOf(steps[index - 1]) + 1 : from);
   return (
     <>
@@ -100,7 +103,8 @@ export function Timeline({ route }: { route: Route }) {
               <Fragment key={numberOf(step)}>
                 {!search && after(index) < numberOf(step) && <Missing first={after(index)} next={step} />}
                 <StepRow
-                  history={history} step={step} search={search} request={numberOf(step) === wanted ? route : undefined}
+                  history={history} step={step} search={search} turn={turns.get(step)}
+                  request={numberOf(step) === wanted ? route : undefined}
                   onOpen={(number) => window.history.replaceState(null, "", address(number))}
                 />
               </Fragment>

@@ -23,7 +23,7 @@ export function HistoriesPage({ route }: { route: Route }) {
 function useQuery<T>(path: string, view: View, query: Record<string, string>) {
   const { data, error, reload } = useData(
     (signal) => get<T>(path, { ...selectionOf(view), ...query }, signal),
-    JSON.stringify([view.label, view.filter, view.changed, query]),
+    JSON.stringify([view.label, view.filter, view.changed, view.all, query]),
   );
   const isLoading = !data && !error;
   const kept = useRef(data);
@@ -67,6 +67,7 @@ function Run({ view }: { view: View }) {
   const statistics = useQuery<Summary>("/v1/histories:summarize", view, { score: view.score, groupBy: view.group, groupOrderBy: view.groupOrder });
   const summary = statistics.data;
   const error = list.error ?? statistics.error;
+  const isEmpty = list.data && !list.data.totalSize;
   const warnings = [...new Set([list.data?.warning, summary?.warning])].filter(Boolean);
   const reload = () => [list, statistics].forEach((each) => each.reload());
   return (
@@ -82,8 +83,14 @@ function Run({ view }: { view: View }) {
       <Filters view={view} reload={reload} />
       {error && <Problem error={error} retry={reload} />}
       {warnings.map((each) => <Warning key={each} title="The results may be incomplete" reason={each} />)}
+      {(view.all || isEmpty || summary?.groupKeys?.includes("metadata.attempt")) && (
+        <label class="check">
+          <input type="checkbox" checked={Boolean(view.all)} onChange={() => changeView(view, { all: view.all ? "" : "1" })} />
+          Include earlier attempts, services and verifiers
+        </label>
+      )}
       <div class="results" aria-busy={list.isLoading || statistics.isLoading}>
-        {list.data && !list.data.totalSize ? <Empty title="No episode was found" /> : (
+        {isEmpty ? <Empty title="No episode was found" /> : (
           <>
             {!summary && !error && <div class="placeholder"><Loading /></div>}
             {summary && <><Totals view={view} summary={summary} /><Trends view={view} summary={summary} /></>}
@@ -119,7 +126,7 @@ function Tabs({ view, page, summary }: { view: View; page: HistoryPage; summary?
 
 function Steps({ view }: { view: View }) {
   const [attempts, setAttempts] = useState(0);
-  const { label, filter, changed, order, search, paths } = view;
+  const { label, filter, changed, order, search, paths, all } = view;
   return (
     <>
       <label class="check">
@@ -127,7 +134,7 @@ function Steps({ view }: { view: View }) {
         Only in changed paths
       </label>
       <Search
-        key={JSON.stringify([label, filter, changed, order, search, paths, attempts])} search={search} onlyPaths={Boolean(paths)}
+        key={JSON.stringify([label, filter, changed, order, search, paths, all, attempts])} search={search} onlyPaths={Boolean(paths)}
         histories={async (signal) => readHistories({ ...selectionOf(view), orderBy: order }, signal)} onRetry={() => setAttempts(attempts + 1)}
       />
     </>

@@ -3,7 +3,7 @@ import { useRef } from "preact/hooks";
 import { link } from "../api";
 import { ago, bytes, count, dateTime, escapeControls, plural } from "../format";
 import type { History, HistoryPage } from "../history/data";
-import { Fault, Recovery } from "../history/facts";
+import { Fault, Recovery, trialLink } from "../history/facts";
 import { describeLag } from "../history/protection";
 import { elapsed, scoreText } from "../history/texts";
 import { userLabels } from "../labels";
@@ -30,7 +30,9 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
   const { histories = [], nextPageToken = "", totalSize } = page;
   const task = histories.some((each) => textOf(each, columns.task)) ? columns.task : "";
   const added = view.columns.split(",").filter(Boolean);
-  const fields = [...new Set([task, ...added.map((key) => `metadata.${key}`)])].filter(Boolean);
+  const usual = ["agent", "error"].filter((key) => histories.some((each) => each.metadata?.[key]));
+  const fields = [...new Set([task, ...[...usual, ...added].map((key) => `metadata.${key}`)])].filter(Boolean);
+  const hasTurns = histories.some((each) => each.turns);
   const offered = histories.flatMap((each) => Object.keys(each.metadata ?? {})).filter((key) => !fields.includes(`metadata.${key}`));
   const show = (keys: string[]) => changeView(view, { columns: keys.join(","), page: view.page });
   const header = sortableHeaders(view.order || "create_time desc", (order) => changeView(view, { order }));
@@ -59,12 +61,13 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
             {header("Episode", "sandbox_name")}
             {fields.map((field) => header(field.replace(/^\w+\./, ""), field, "wide"))}
             {score && header(score, `scores.${score}`, "end")}
-            {header("Commands", "commands", "end wider")}{header("Duration", "duration_s", "end wide")}
+            {hasTurns ? header("Turns", "turns", "end wider") : header("Commands", "commands", "end wider")}
+            {header("Duration", "duration_s", "end wide")}
             {header("CPU time", "cpu_s", "end")}{header("Memory", "peak_memory_bytes", "end wider")}
             {header("Started", "create_time", "end wide")}
           </tr>
         </thead>
-        <tbody>{histories.map((each) => <Row key={each.sandboxId} history={each} {...columns} fields={fields} />)}</tbody>
+        <tbody>{histories.map((each) => <Row key={each.sandboxId} history={each} {...columns} fields={fields} hasTurns={hasTurns} />)}</tbody>
       </table>
       {(view.page || nextPageToken) && (
         <nav class="pager" aria-label="Pages of the list">
@@ -79,8 +82,9 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
   );
 }
 
-function Row({ history, view, score, fields }: Columns & { history: History; fields: string[] }) {
+function Row({ history, view, score, fields, hasTurns }: Columns & { history: History; fields: string[]; hasTurns: boolean }) {
   const { protectionLag, warning } = history;
+  const attempts = history.metadata?.repeated_as ? 0 : Number(history.metadata?.attempt);
   return (
     <tr>
       <td>
@@ -89,6 +93,7 @@ function Row({ history, view, score, fields }: Columns & { history: History; fie
           <Fault history={history} />
           {!history.expireTime && <span class="label live">not deleted</span>}
           <Recovery history={history} />
+          {attempts > 1 && <a class="label" href={trialLink(history.sandboxId)}>{attempts} attempts</a>}
           {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
           {warning
             ? <span class="label warn" title={warning}>steps may be missing</span>
@@ -101,7 +106,7 @@ function Row({ history, view, score, fields }: Columns & { history: History; fie
         return <td class="wide" key={field}>{text ? <a class="clamp" href={narrowLink(view, equals(field, text))}>{escapeControls(text)}</a> : "–"}</td>;
       })}
       {score && <td class="end">{scoreText(own(history.scores, score))}</td>}
-      <td class="end wider">{count(history.commands)}</td>
+      <td class="end wider">{count(hasTurns ? history.turns : history.commands)}</td>
       <td class="end wide">{elapsed(history.durationS ?? 0)}</td>
       <td class="end">{elapsed(history.cpuS ?? 0)}</td>
       <td class="end wider">{history.peakMemoryBytes ? bytes(history.peakMemoryBytes) : "–"}</td>

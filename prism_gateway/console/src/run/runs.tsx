@@ -6,17 +6,18 @@ import { scoreText } from "../history/texts";
 import { userLabels } from "../labels";
 import { useData } from "../state";
 import { Loading, Problem, Warning } from "../ui";
-import { Faults } from "./summary";
-import { changeView, Choice, HAS_FAULT, type View } from "./view";
+import { changeView, Choice, IS_DISTURBED, type View } from "./view";
 
 /** Number of runs that are shown until the user expands the list. */
 const RUNS_SHOWN = 8;
+/** The labels that name a run, the preferred one last. */
+const RUN_KEYS = ["harbor-job", "run"];
 
 interface LabelCount {
   key: string;
   value?: string;
-  histories?: number;
-  clusterFaults?: number;
+  trials?: number;
+  disturbedTrials?: number;
   meanReward?: number;
   updateTime?: string;
 }
@@ -27,9 +28,9 @@ export function Runs({ view }: { view: View }) {
   if (!data) return error ? <Problem error={error} retry={reload} /> : <Loading />;
   const counts = data.labels ?? [];
   const of = (key: string) => counts.filter((each) => each.key === key);
-  // Prefer the label "run", and then labels with few values, which most likely identify runs.
+  // Of other labels, those with few values most likely identify runs.
   const keys = userLabels(Object.fromEntries(counts.map(({ key }) => [key, ""]))).map(([key]) => key)
-    .sort((a, b) => Number(b === "run") - Number(a === "run") || of(a).length - of(b).length);
+    .sort((a, b) => RUN_KEYS.indexOf(b) - RUN_KEYS.indexOf(a) || of(a).length - of(b).length);
   if (!keys.length) return null;
   const key = keys.includes(view.runs) ? view.runs : keys[0];
   const runs = of(key);
@@ -43,7 +44,7 @@ export function Runs({ view }: { view: View }) {
       <table class="list">
         <thead>
           <tr>
-            <th>Label</th><th class="end">Episodes</th><th class="end">Mean reward</th><th class="end wide">Cluster faults</th>
+            <th>Label</th><th class="end">Episodes</th><th class="end">Mean reward</th><th class="end wide">Disturbed</th>
             <th class="end wide">Last step</th>
           </tr>
         </thead>
@@ -61,9 +62,11 @@ function Row({ run }: { run: LabelCount }) {
   return (
     <tr>
       <td><a href={link("histories", { label })}>{label}</a></td>
-      <td class="end">{count(run.histories)}</td>
+      <td class="end">{count(run.trials)}</td>
       <td class="end">{scoreText(run.meanReward)}</td>
-      <td class="end wide"><Faults number={run.clusterFaults} href={link("histories", { label, filter: HAS_FAULT })} /></td>
+      <td class="end wide">
+        {run.disturbedTrials ? <a href={link("histories", { label, filter: IS_DISTURBED })}>{count(run.disturbedTrials)}</a> : "–"}
+      </td>
       <td class="end wide" title={dateTime(run.updateTime)}>{ago(run.updateTime)}</td>
     </tr>
   );

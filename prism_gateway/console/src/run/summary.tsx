@@ -5,7 +5,7 @@ import { count, dateTime, escapeControls, plural } from "../format";
 import { Chart, percent, timeAxis, valueAxis } from "../history/chart";
 import { elapsed, scoreText } from "../history/texts";
 import { Empty } from "../ui";
-import { changeView, Choice, equals, HAS_FAULT, narrowLink, sortableHeaders, type View, viewLink } from "./view";
+import { changeView, Choice, equals, HAS_FAULT, IS_DISTURBED, IS_REPEAT, narrowLink, sortableHeaders, type View, viewLink } from "./view";
 
 interface Statistics {
   histories?: number;
@@ -16,6 +16,9 @@ interface Statistics {
   clusterFaults?: number;
   hiddenRecoveries?: number;
   noticedRecoveries?: number;
+  resumedRecoveries?: number;
+  repeats?: number;
+  disturbed?: number;
   meanCpuS?: number;
 }
 
@@ -42,7 +45,13 @@ interface SummaryProps {
 
 export function Totals({ view, summary: { total = {}, score } }: SummaryProps) {
   const unscored = (total.histories ?? 0) - (total.scored ?? 0);
-  const { hiddenRecoveries: hidden, noticedRecoveries: noticed } = total;
+  const outcomes = [
+    [total.hiddenRecoveries, "Hidden recoveries", "recoveries > 0 AND noticed_recoveries = 0 AND resumed_recoveries = 0"],
+    [total.resumedRecoveries, "Resumed", "resumed_recoveries > 0 AND noticed_recoveries = 0"],
+    [total.repeats, "Repeated", IS_REPEAT],
+    [total.noticedRecoveries, "Noticed recoveries", "noticed_recoveries > 0"],
+    [total.clusterFaults, "Cluster faults", HAS_FAULT],
+  ] as const;
   const tile = (value: string, title: string, condition?: string) => (
     <a class="tile" href={condition && narrowLink(view, condition)}><b>{value}</b><span>{title}</span></a>
   );
@@ -51,13 +60,8 @@ export function Totals({ view, summary: { total = {}, score } }: SummaryProps) {
       {tile(count(total.histories), "Episodes")}
       {score && tile(scoreText(total.meanScore), `Mean ${score}`)}
       {score && tile(count(unscored), "Not scored", unscored ? `NOT scores.${score}:*` : undefined)}
-      {tile(count(total.clusterFaults), "Cluster faults", total.clusterFaults ? HAS_FAULT : undefined)}
-      {!!(hidden || noticed) && (
-        <>
-          {tile(count(hidden), "Hidden recoveries", hidden ? "recoveries > 0 AND noticed_recoveries = 0" : undefined)}
-          {tile(count(noticed), "Noticed recoveries", noticed ? "noticed_recoveries > 0" : undefined)}
-        </>
-      )}
+      {tile(count(total.disturbed), "Disturbed", total.disturbed ? IS_DISTURBED : undefined)}
+      {outcomes.map(([number, title, condition]) => !!number && tile(count(number), title, condition))}
     </div>
   );
 }

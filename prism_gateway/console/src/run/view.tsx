@@ -4,7 +4,7 @@ import { link, type Query } from "../api";
 import { labelQuery } from "../labels";
 import type { Route } from "../state";
 
-const PARAMETERS = ["label", "filter", "changed", "search", "paths", "score", "tab", "order", "page", "group", "groupOrder", "runs", "columns"] as const;
+const PARAMETERS = ["label", "filter", "changed", "search", "paths", "score", "tab", "order", "page", "group", "groupOrder", "runs", "columns", "all"] as const;
 
 export type View = Record<(typeof PARAMETERS)[number], string>;
 
@@ -21,17 +21,26 @@ export function changeView(view: View, change: Partial<View>): void {
 
 /** Returns the URL of the episodes of a view that also meet these conditions. */
 export function narrowLink(view: View, ...conditions: string[]): string {
-  const before = /\bOR\b/i.test(view.filter) ? [`(${view.filter})`] : view.filter.split(" AND ").filter(Boolean);
+  const before = conditionsOf(view.filter);
   return viewLink(view, { tab: "", filter: [...before, ...conditions.filter((each) => !before.includes(each))].join(" AND ") });
 }
 
 export const HAS_FAULT = "cluster_fault:*";
+export const IS_REPEAT = "metadata.attempt > 1";
+export const IS_DISTURBED = `(${HAS_FAULT} OR recoveries > 0 OR ${IS_REPEAT})`;
+/** Leaves out earlier attempts, services and verifiers, so that a trial is one row. */
+const IS_TRIAL = "NOT metadata.repeated_as:* AND NOT metadata.part_of:*";
+
+/** Returns conditions that can be joined with AND. */
+const conditionsOf = (filter: string): string[] => (/\bOR\b/i.test(filter) ? [`(${filter})`] : filter.split(" AND ").filter(Boolean));
 
 export const equals = (field: string, text: string): string => `${field} = ${JSON.stringify(text)}`;
 
 /** Returns the API's parameters that select the episodes of a view. Throws an Error for an invalid label. */
-export const selectionOf = ({ label, filter, changed }: View): Query => ({
-  ...labelQuery(label), filter, changed: /^[^/*]/.test(changed) ? `*/${changed}` : changed,
+export const selectionOf = ({ label, filter, changed, all }: View): Query => ({
+  ...labelQuery(label),
+  filter: all ? filter : [...conditionsOf(filter), IS_TRIAL].join(" AND "),
+  changed: /^[^/*]/.test(changed) ? `*/${changed}` : changed,
 });
 
 const FIELDS = [

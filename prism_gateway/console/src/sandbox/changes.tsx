@@ -1,7 +1,7 @@
 // The files that a sandbox or a snapshot has added, changed and removed.
 import { useState } from "preact/hooks";
 import { address, getAll, type Query, request, watch } from "../api";
-import { count, escapeControls } from "../format";
+import { count, escapeControls, plural } from "../format";
 import { useData } from "../state";
 import { Empty, Loading, Problem } from "../ui";
 
@@ -15,6 +15,8 @@ interface Change {
 /** Limits that keep the page usable: a sandbox controls the number and the size of its changes. */
 const ROWS_MAX = 1000;
 const PATCH_LENGTH_MAX = 200_000;
+/** As `GENERATED` in prism_agent/sandboxes/history/changed_paths.py. */
+const GENERATED = /\/(__pycache__|node_modules|\.(git|npm|cache|[a-z]+_cache|codex|claude))(\/|$)|\.pyc$|^\/logs\/agent\//;
 const DATA = "/v1/changes/data";
 const TYPES: Record<string, [title: string, colour: string]> = {
   CHANGE_TYPE_ADDED: ["Added", "good"],
@@ -51,17 +53,25 @@ export function Changes({ of, start }: { of: Query; start: string }) {
 const hasPatch = ({ rawPath, fileType = "" }: Change): boolean =>
   !rawPath && ["FILE_TYPE_REGULAR", "FILE_TYPE_SYMLINK"].includes(fileType);
 
-/** Lists the changes. With `opens`, expands the first file whose path contains that text, or else the first file. */
+/** Lists the changes. With `opens`, expands the first file whose path contains that text, or else the first file, and folds generated files away. */
 export function ChangeList({ query, opens }: { query: Query; opens?: string }) {
   const [clicked, setShown] = useState<string>();
+  const [isUnfolded, setUnfolded] = useState(false);
+  const isFolded = ({ path }: Change) => opens !== undefined && GENERATED.test(path) && !(opens && path.includes(opens));
   const { data, error, reload } = useData(async (signal) => {
-    const found = { rows: [] as Change[], total: 0 };
+    const found = { rows: [] as Change[], folded: [] as Change[], foldedCount: 0, total: 0 };
     await watch<{ changes?: Change[] }>("/v1/changes", query, signal, ({ changes = [] }) => {
-      found.rows.push(...changes.slice(0, ROWS_MAX - found.rows.length));
+      for (const each of changes) {
+        const list = isFolded(each) ? found.folded : found.rows;
+        if (list.length < ROWS_MAX) list.push(each);
+        if (list === found.folded) found.foldedCount++;
+      }
       found.total += changes.length;
     });
     return found;
-  }, JSON.stringify(query));
+  }, JSON.stringify([query, opens]));
+  const rows = data ? [...data.rows, ...(isUnfolded ? data.folded : [])] : [];
+  const unfoldedCount = data ? data.total - (isUnfolded ? 0 : data.foldedCount) : 0;
   const files = opens === undefined ? [] : data?.rows.filter(hasPatch) ?? [];
   const shown = clicked ?? (files.find(({ path }) => path.includes(opens!)) ?? files[0])?.path;
   return (
@@ -69,11 +79,11 @@ export function ChangeList({ query, opens }: { query: Query; opens?: string }) {
       {error && <Problem error={error} retry={reload} />}
       {!data && !error && <Loading />}
       {data && !data.total && <Empty title="Nothing has changed" />}
-      {data && data.total > 0 && (
+      {rows.length > 0 && (
         <table class="list changes">
           <thead><tr><th>Change</th><th>Path</th></tr></thead>
           <tbody>
-            {data.rows.map((each) => {
+            {rows.map((each) => {
               const [title, colour] = TYPES[each.type] ?? ["Changed", ""];
               const isShown = shown === each.path;
               return (
@@ -91,7 +101,14 @@ export function ChangeList({ query, opens }: { query: Query; opens?: string }) {
           </tbody>
         </table>
       )}
-      {data && data.total > ROWS_MAX && <p class="quiet">These are the first {count(ROWS_MAX)} of {count(data.total)}. Compare only one directory to see others.</p>}
+      {!!data?.foldedCount && (
+        <p>
+          <button type="button" class="link" aria-expanded={isUnfolded} onClick={() => setUnfolded(!isUnfolded)}>
+            {isUnfolded ? "Hide" : "Show"} {plural(data.foldedCount, "generated path")}
+          </button>
+        </p>
+      )}
+      {unfoldedCount > rows.length && <p class="quiet">These are the first {count(rows.length)} of {count(unfoldedCount)}. Compare only one directory to see others.</p>}
     </>
   );
 }

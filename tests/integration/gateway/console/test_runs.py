@@ -1,11 +1,14 @@
 """The page of a run, and the scores and relatives of an episode (docs/console.md)."""
 
 import re
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import Page, Route, expect
 
+import prism_gateway
+from prism_agent.sandboxes.history.changed_paths import GENERATED
 from prism_client import Prism
 from tests.integration.gateway.console.pages import Gateway, check_accessible, click, row, search
 from tests.rigs.waiting import wait_for
@@ -125,6 +128,62 @@ def test_hidden_and_noticed_recoveries_have_their_own_lists(page: Page) -> None:
     click(page, "1 Noticed recoveries", "link")
     expect(page.get_by_label("Filter")).to_have_value("noticed_recoveries > 0")
     page.get_by_text("No episode was found").wait_for()
+
+
+def test_a_job_is_a_run_and_a_trial_is_one_row(page: Page, served: Gateway) -> None:
+    labels = {"harbor-job": "nightly", "compose-service": "main"}
+    with Prism(served.api) as prism:
+        made = [
+            prism.create(name=it, history="1d", labels=labels) for it in ("first", "last", "db")
+        ]
+        last_id = made[1].id
+        notes = (
+            {"attempt": "1", "error": "Lost", "repeated_as": last_id},
+            {"attempt": "2", "agent": "codex"},
+            {"part_of": last_id},
+        )
+        for sandbox, metadata in zip(made, notes, strict=True):
+            prism.histories.annotate(sandbox.id, metadata=metadata)
+            sandbox.delete()
+
+        def without_other_runs(route: Route) -> None:
+            route.continue_(url=f"{route.request.url.rstrip('?')}?labelSelector.harbor-job=nightly")
+
+        page.route(re.compile("histories:count"), without_other_runs)
+        page.goto("/#/histories")
+        cells = row(page, "harbor-job=nightly").get_by_role("cell")
+        expect(cells).to_contain_text(["nightly", "1", "\N{EN DASH}", "1"])
+        click(page, "harbor-job=nightly", "link")
+        expect(page.locator(".tiles")).to_have_text("1Episodes1Disturbed1Repeated")
+        click(page, "1 Disturbed", "link")
+        expect_episodes(page, "last")
+        expect(row(page, "last")).to_contain_text("codex")
+        check_accessible(page)
+        click(page, "2 attempts", "link")
+        expect_episodes(page, "db", "last", "first")
+        expect(row(page, "first")).to_contain_text("repeated")
+        expect(row(page, "first")).to_contain_text("Lost")
+        for sandbox in made:
+            wait_for("its removal", lambda it=sandbox: prism.histories.get(it.id).expire_time)  # type: ignore[misc]
+            served.call("DELETE", f"histories/{sandbox.id}")
+
+
+def test_the_console_and_the_node_agree_on_generated_files() -> None:
+    source = Path(prism_gateway.__file__).with_name("console") / "src/sandbox/changes.tsx"
+    pattern = GENERATED.pattern.decode().replace("/", r"\/")
+    assert f"GENERATED = /{pattern}/;" in source.read_text()
+
+
+def test_generated_files_are_folded_away(page: Page, served: Gateway) -> None:
+    script = "mkdir __pycache__; touch __pycache__/a.pyc main.py"
+    with Prism(served.api) as prism, prism.create(history="1d") as sandbox:
+        sandbox.exec(script)
+    page.goto(f"/#/histories/{sandbox.id}?step=1")
+    expect(page.locator("tr.step.open")).to_contain_text("main.py (2 generated)")
+    expect(page.locator(".changes tbody tr")).to_have_count(1)
+    click(page, "Show 2 generated paths")
+    expect(page.locator(".changes tbody tr")).to_have_count(3)
+    check_accessible(page)
 
 
 def test_tasks_paths_and_intervals_lead_to_their_episodes(page: Page) -> None:
