@@ -155,6 +155,7 @@ CALLS: dict[str, Callable[[Objects], Awaitable[Any]]] = {
     "AsyncSandbox.restore": lambda it: it.sandbox.restore("ready"),
     "AsyncSandbox.resume": lambda it: it.sandbox.resume(),
     "AsyncSandbox.reverse_forward": lambda it: within(it.sandbox.reverse_forward(80)),
+    "AsyncSandbox.run_agent": lambda it: it.sandbox.run_agent(["codex", "exec"], "Count."),
     "AsyncSandbox.snapshot": lambda it: it.sandbox.snapshot(),
     "AsyncSandbox.start": lambda it: it.sandbox.start(),
     "AsyncSandbox.start_exec": lambda it: within(it.sandbox.start_exec("true")),

@@ -129,7 +129,7 @@ def test_each_command_is_named_after_its_call() -> None:
         (
             "sandbox",
             sdk.Sandbox,
-            {"connect", "restart", "start_exec", "history", "usage", "submission"}
+            {"connect", "restart", "start_exec", "history", "usage", "submission", "run_agent"}
             | {"reverse_forward"},  # forward --reverse
         ),
         ("sandbox", sdk.Exec, STREAM_METHODS),

@@ -59,7 +59,8 @@ async def test_branches_outlive_the_node_of_their_parent(
         for name in (owner, *(it for it in lab.agents if it != owner)):
             with lab.only(name):
                 branches[name] = await lab.prism.create(snapshot=step)
-            assert chunk_bytes(lab, name) < _MIB
+            # The start reads one small file in /etc, and the node loads up to 1 MiB around it.
+            assert chunk_bytes(lab, name) < 2 * _MIB
         await lab.lose(owner)
         for name in lab.agents:
             lab.switch(name, "deaf").unlink()

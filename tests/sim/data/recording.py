@@ -47,6 +47,7 @@ class Exec:
             step=0,
             start_time_s=now_s,
             restarts=False,
+            resumes=False,
             settled=True,
             interrupted=False,
         )

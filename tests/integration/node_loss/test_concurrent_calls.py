@@ -141,11 +141,11 @@ async def _run_round(
     async with asyncio.TaskGroup() as group:
         for callers in sandboxes.values():
             group.create_task(callers.run(stop))
-        await asyncio.sleep(chance.uniform(2, 3))
+        await asyncio.sleep(chance.uniform(2, 3))  # how long the callers work before the fault
         # Most points last too short a time for a fault to hit them by chance.
         for key in chance.sample([*sandboxes], len(sandboxes) // 3):
             lab.hold(key, chance.choice(POINTS))
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # how long the calls are held
         await lab.strike(fault)
         stop.set()
 
