@@ -239,9 +239,12 @@ class Ledger:
     def turn_begins(self, number: int) -> None:
         """Record that the model is about to get a request, after the step with this number."""
         self.output()
-        for key in self.running:
-            if not self.calls[key].first_turn:
-                self.calls[key] = replace(self.calls[key], first_turn=number)
+        running = [self.calls[it] for it in self.running]
+        for call in running:
+            # With several calls, the node cannot tell which one has sent the request.
+            first_turn = (call.first_turn or number) if len(running) == 1 else 0
+            if first_turn != call.first_turn:
+                self.calls[call.key] = replace(call, first_turn=first_turn)
                 self.version += 1
 
     def caught_up(self, key: int) -> None:

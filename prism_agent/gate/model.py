@@ -63,7 +63,7 @@ class Call(Struct, frozen=True, array_like=True):
     exposure: Exposure = Exposure.NONE
     #: How often it may have been started.
     runs: int = 1
-    #: The step of the first request to the model while it ran; 0 if there was none.
+    #: From this step on, it was the only running call at each turn; 0 if there is no such turn.
     first_turn: int = 0
 
     @property

@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 import msgspec
 from google.protobuf.message import DecodeError, Message
 from prism.agent.v1 import calls_pb2 as pb
-from prism.history.v1 import history_pb2
 
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogReader, LogWriter
@@ -118,8 +117,9 @@ def find_calls(
         has_gap=bool(lost),
         has_connections=last.has_connections and not has_final_files,
     )
-    first_turn = min((it.first_turn for it in last.running if it.first_turn), default=0)
-    turn = _last_turn(log, [it for it in kept[-_TURN_STEPS_MAX:] if 0 < first_turn <= it.number])
+    ended = {it.call for it in kept[-_TURN_STEPS_MAX:]}  # the checkpoint can still list them
+    first_turn = max((it.first_turn for it in last.running if it.key not in ended), default=0)
+    turn = _last_turn([it for it in kept[-_TURN_STEPS_MAX:] if 0 < first_turn <= it.number])
     for record in read_records(log, [*turn, *entries[-1:]]):
         loss |= _decode(Loss, record.losses, Loss(has_gap=True))
     skipped = None
@@ -134,13 +134,12 @@ def find_calls(
     )
 
 
-def _last_turn(log: LogReader, entries: Sequence[Entry]) -> list[Entry]:
+def _last_turn(entries: Sequence[Entry]) -> list[Entry]:
     """Return the last turn among some steps, unless a later one has other files."""
     for entry in reversed(entries):
         if not entry.flags & segment.HAS_FILES or entry.flags & segment.IS_CUT:
             break
-        kinds = [parse_step(it).kind for it in read_records(log, [entry])]
-        if kinds == [history_pb2.STEP_KIND_TURN]:
+        if entry.flags & segment.TURN:
             return [entry]
         if entry.flags & segment.HAS_CHANGES:
             break

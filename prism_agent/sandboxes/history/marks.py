@@ -15,6 +15,7 @@ from prism.history.v1 import history_pb2
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.network.parsers import marks
 from prism_agent.network.parsers.process import prepare_parsers, run_parser
+from prism_agent.sandboxes.execs.exec import truncate_argv
 from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.listener import Listener
@@ -32,7 +33,7 @@ _REQUEST_S: Final = 10.0
 _CLOSE_S: Final = 1.0
 #: Marks of one sandbox, and also its turns. Programs must not use up the storage of their project.
 _MARKS_MAX: Final = 10_000
-#: The characters that a turn keeps of the method, and of the path.
+#: The characters that a turn keeps of the method and the path.
 _TURN_TEXT_LENGTH: Final = 200
 #: Claude Code saves its session up to 0.1 s after its request, and cannot resume from an earlier
 #: step. So in a restorable sandbox, a turn of Anthropic's API waits first (docs/adr/0266).
@@ -80,7 +81,7 @@ class Turns:
                 )
             await asyncio.sleep(self._next_s - time.monotonic())
             began_s = time.monotonic()
-            claim = [method[:_TURN_TEXT_LENGTH], path[:_TURN_TEXT_LENGTH]]
+            claim = truncate_argv([method, path], _TURN_TEXT_LENGTH)
             self._allowance.charge(await self._recorder.mark(claim, is_turn=True))
             # The same pause as after a mark. It usually passes while the model answers.
             self._next_s = time.monotonic() + _pause_s(began_s)

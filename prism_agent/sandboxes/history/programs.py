@@ -76,6 +76,12 @@ class Agents:
         """Note the end of an exec."""
         self._pids.pop(exec_.record.exec_id, None)
 
+    def end_turn(self, commands: list[Exec]) -> None:
+        """Note a turn of these commands. If a first turn has no list, the agent stays unknown."""
+        for each in commands:
+            if self._pids.get(each.record.exec_id) is None:
+                self.remove(each)
+
     def others(self, exec_: Exec, processes: list[_Process]) -> list[list[str]]:
         """Return the first process of each tree that a command has started since its first turn."""
         exec_id = exec_.record.exec_id
@@ -111,7 +117,7 @@ async def find_programs(handle: SandboxHandle, agents: Agents | None = None) -> 
 
     Args:
         handle: The sandbox.
-        agents: For a turn. The result then has what agents have started, without their commands.
+        agents: For a turn. The result then has what agents have started, and not the agent itself.
     """
     if (execs := handle.execs_or_none) is None:
         return Programs()
@@ -119,8 +125,12 @@ async def find_programs(handle: SandboxHandle, agents: Agents | None = None) -> 
         await _update_orphans(handle, agents)
     elif (agents or execs.orphaned_s > handle.orphans_listed_s) and [MORE] not in handle.orphans:
         handle.orphans = (*handle.orphans, [MORE])
-    unlisted = _agent_commands(execs) if agents else []
-    commands = [it.record.argv for it in _commands(execs) if it not in unlisted]
+    senders = []
+    if agents is not None:
+        senders = _agent_commands(execs)
+        agents.end_turn(senders)
+    # If several commands may have sent the request, none of them counts as the agent.
+    commands = [it.record.argv for it in _commands(execs) if senders != [it]]
     orphans = [program_name(it) if execs.variables is None else it for it in handle.orphans]
     commands += orphans
     if not commands:

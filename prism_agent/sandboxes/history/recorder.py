@@ -154,8 +154,8 @@ class Recorder:
         #: As in prism.sandbox.v1.ExecStarted.
         self.run = 1 + (recovery.count if recovery else 0)
         self._appender.run = self.run if self.is_restorable else 0
-        #: In a restorable sandbox: the monotonic time when the last command with a result ended.
-        self._command_ended_s = 0.0
+        #: In a restorable sandbox: the monotonic time of the last turn or command with a result.
+        self._programs_ran_s = 0.0
         #: Whether the last start has resumed saved programs.
         self._is_resumed = False
         #: Whether the last step is an end.
@@ -623,7 +623,9 @@ class Recorder:
             is_cut_off = self.is_leaving and (exec_.record.interrupted or exec_.lost)
             if not is_cut_off:
                 key = key_of(exec_.record.exec_id)
-                self._command_ended_s = time.monotonic()
+                self._programs_ran_s = time.monotonic()
+        if step.kind == pb.STEP_KIND_TURN and self.is_restorable:
+            self._programs_ran_s = time.monotonic()
         self._unread[-1].call = key
         if self.listener is not None:
             self.listener.step_added(step.number, key)
@@ -776,7 +778,7 @@ class Recorder:
             appender.programs = Programs(orphans=[[MORE]] if self._is_resumed else ())
             appender.memory_files = []
             return
-        ended_s = self._command_ended_s
+        ended_s = self._programs_ran_s
         runtimes = self._node.state.runtimes
         has_turn = any(it.step.kind == pb.STEP_KIND_TURN for it in self._unread)
         appender.programs = await find_programs(self.handle, self._agents if has_turn else None)

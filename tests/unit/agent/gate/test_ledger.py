@@ -71,6 +71,17 @@ def test_an_agent_does_not_resume_if_a_second_command_is_lost() -> None:
     assert not _lost(ledger, 7).is_resumable(1)
 
 
+def test_a_command_does_not_resume_from_a_turn_that_may_be_that_of_another() -> None:
+    ledger = _agent()
+    ledger.begin(2, "curl", Exposure.NONE, is_retry=False)
+    ledger.turn_begins(7)
+    ledger.drop(2)
+    assert not _lost(ledger, 7).is_resumable(1)
+    ledger.turn_begins(8)
+    assert not _lost(ledger, 7).is_resumable(1)
+    assert _lost(ledger, 8).is_resumable(1)
+
+
 def test_an_agent_stays_resumable_after_a_second_recovery() -> None:
     start = recover(_agent().checkpoint(), [], Loss(), None, 6)
     assert _lost(Ledger(start, 1, 1010), 0).is_resumable(1)

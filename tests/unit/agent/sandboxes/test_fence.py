@@ -66,6 +66,7 @@ def restorable(**fields: Any) -> SandboxHandle:
         ({"volumes": [{}]}, False),
         ({"devices": {"nvidia.com/gpu": 1}}, False),
         ({"downloads": "cache"}, False),
+        ({"model": "https://example.com"}, False),
     ],
 )
 def test_only_a_restorable_sandbox_without_a_way_out_is_isolated(

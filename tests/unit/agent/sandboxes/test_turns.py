@@ -1,13 +1,21 @@
 """What a request to the model waits for, and which processes count as the agent."""
 
+import time
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.history.v1 import history_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes.history import programs
 from prism_agent.sandboxes.history.marks import Turns
-from prism_agent.sandboxes.history.programs import Agents, _Process
+from prism_agent.sandboxes.history.programs import Agents, _Process, find_programs
+from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.texts import RawTexts, Redactor
 from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_daemon_base.programs import MORE
 
 _AGENT = [_Process(5, 1, 5, ["sh"]), _Process(6, 5, 5, ["agent"])]
 _SERVER = _Process(7, 6, 7, ["server"])
@@ -47,3 +55,67 @@ def test_after_a_restart_of_the_daemon_no_server_is_taken_for_the_agent() -> Non
     command = Mock(pid=5)
     for _ in range(2):
         assert agents.others(command, [*_AGENT, _SERVER]) == [["sh"]]
+
+
+async def test_a_long_path_leaves_no_part_of_a_secret_in_its_step() -> None:
+    recorder = _recorder()
+    secret = "sk-" + "0123456789" * 5
+    await Turns(recorder, None).begin("POST", "/" * 170 + secret)
+    step = history_pb2.Step(argv=recorder.mark.await_args.args[0])
+    redactor = Redactor()
+    redactor.learn([secret])
+    redactor.finish(step, RawTexts(), 0)
+    assert "0123" not in step.argv[1]
+
+
+def _command(name: str) -> Mock:
+    record = Mock(exec_id=name, argv=[name], helper=False, detached=False, restarts=False)
+    return Mock(pid=5, record=record)
+
+
+def _handle(phase: Phase, *commands: Mock) -> Mock:
+    """Return a restorable sandbox whose last lists were empty."""
+    wanted = Mock(next_step=0, recovery=None, project="red", stream=None)
+    record = Mock(wanted=wanted, phase=phase, next_step=0, boot_id="", start_sessions=())
+    execs = Mock(last_running=lambda: commands, variables=())
+    handle = Mock(record=record, execs=execs, execs_or_none=execs, end_reason=None)
+    handle.spec = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESTORE)
+    handle.orphans = handle.memory_objects = handle.memory_files = ()
+    handle.memory_files_listed_s = time.monotonic()
+    return handle
+
+
+@pytest.fixture
+def listed(monkeypatch: pytest.MonkeyPatch) -> list[_Process]:
+    """The processes that a sandbox lists."""
+    processes: list[_Process] = []
+    monkeypatch.setattr(programs, "_list_processes", AsyncMock(return_value=(processes, (), True)))
+    return processes
+
+
+@pytest.mark.usefixtures("listed")
+async def test_a_turn_lists_both_commands_if_either_may_be_the_agent() -> None:
+    handle = _handle(Phase.READY, _command("make"), _command("agent"))
+    assert (await find_programs(handle, Agents())).commands == [["make"], ["agent"]]
+
+
+async def test_after_a_pause_at_the_first_turn_no_server_is_taken_for_the_agent(
+    listed: list[_Process],
+) -> None:
+    agents = Agents()
+    agents.add(command := _command("agent"))
+    await find_programs(_handle(Phase.PAUSED, command), agents)
+    listed += [*_AGENT, _SERVER]
+    assert (await find_programs(_handle(Phase.READY, command), agents)).orphans
+
+
+@pytest.mark.usefixtures("listed")
+async def test_a_turn_does_not_trust_an_older_list_of_the_files_in_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(programs, "_list_memory_files", AsyncMock(return_value=None))
+    state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
+    recorder = Recorder(Mock(state=state), _handle(Phase.READY))
+    recorder._add(history_pb2.Step(kind=history_pb2.STEP_KIND_TURN))  # noqa: SLF001
+    await recorder._find_programs()  # noqa: SLF001
+    assert recorder._appender.memory_files == [MORE]  # noqa: SLF001

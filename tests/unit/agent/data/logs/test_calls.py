@@ -15,7 +15,15 @@ from prism_agent.data.logs.replica import LocalReplica
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.gate.ledger import Ledger
 from prism_agent.gate.messages import describe
-from prism_agent.gate.model import CALLS_KEPT_MAX, Attempt, Call, Checkpoint, Exposure, Finished
+from prism_agent.gate.model import (
+    CALLS_KEPT_MAX,
+    Attempt,
+    Call,
+    Checkpoint,
+    Exposure,
+    Finished,
+    Loss,
+)
 
 _STREAM = "sb.0"
 _NOW_MS = 1_000_000
@@ -58,6 +66,19 @@ def test_an_exposed_call_is_lost_unless_the_log_has_its_step(log: LogWriter) -> 
     assert _recover(log, files_step=0).admit(Attempt(), 0)
     _append(log, segment.HAS_FILES, call=1)
     assert _recover(log, files_step=1).admit(Attempt(), 0) is None
+
+
+def test_the_programs_of_a_turn_are_no_loss_after_its_agent_has_ended(log: LogWriter) -> None:
+    running = Checkpoint(running=(Call(1, "", Exposure.OVERLAP, first_turn=1),))
+    append_checkpoint(log, _STREAM, msgspec.msgpack.encode(running), 0)
+    step = history_pb2.Step(kind=history_pb2.STEP_KIND_TURN).SerializeToString()
+    record = StepRecord(step, losses=msgspec.msgpack.encode(Loss(programs=("server",))))
+    entry = segment.Entry(1, segment.HAS_FILES | segment.TURN, 0, _NOW_MS, 0)
+    log.append_step(_STREAM, entry, msgspec.msgpack.encode(record))
+    _append(log, segment.HAS_FILES, call=2)
+    assert _recover(log, files_step=2).admit(Attempt(), 0).loss.programs == ("server",)
+    _append(log, segment.HAS_FILES, call=1)
+    assert _recover(log, files_step=3).admit(Attempt(), 0) is None
 
 
 def test_a_checkpoint_that_cannot_be_read_is_a_loss(log: LogWriter) -> None:
