@@ -176,6 +176,9 @@ class NetworkManager:
         await self.remove(record)
         if network is None:
             return
+        # Only at the start: if an agent restarts without the flag, it must still manage the rules.
+        if network.policy is not None and (why := network.policy.why_model_is_forbidden()):
+            raise StartError(why)
         if network.policy is not None and not self.status.ready:
             raise StartError(f"this node cannot give sandboxes a network: {self.status.message}")
         if network.is_private:

@@ -153,7 +153,7 @@ class Policy:
     model_networks: tuple[Network, ...] = ()
 
     def is_model(self, name: str) -> bool:
-        """Return whether a lower-case name is that of the model."""
+        """Return whether a lower-case name or an address is that of the model."""
         return self.model is not None and self.model.host == name
 
     def may_have_model(self, address: Address) -> bool:
@@ -161,13 +161,23 @@ class Policy:
         parts = (part for each in self.model_networks for part in allowed_networks(each))
         return is_public(address) or any(address in part for part in parts)
 
+    def why_model_is_forbidden(self) -> str | None:
+        """Return why the operator does not allow the model's address. A name has no address yet."""
+        if self.model is None or not self.model.address or self.may_have_model(self.model.address):
+            return None
+        return (
+            f"the model's address {self.model.host} is not public: an operator must allow it with "
+            "prism-agent --private-models"
+        )
+
     def may_download(self, name: str, port: int) -> bool:
         """Return whether a rule for names allows a TCP port of a host."""
         return any(self.groups[group].has_tcp(port) for group in self.groups_of(name))
 
     def needs_rule(self, address: Address) -> bool:
         """Return whether an address needs an address rule, even if a rule allows its name."""
-        return not is_public(address) or address in self.own_addresses()
+        may_be_own = address in self.own_addresses() or self.is_model(str(address))
+        return may_be_own or not is_public(address)
 
     def may_reach(self, text: str, port: int) -> bool:
         """Return whether a sandbox may get a cached response from an address that needs a rule."""
@@ -191,11 +201,11 @@ class Policy:
         return is_public(address) or self._has_rule_for(address)
 
     def own_addresses(self) -> list[Address]:
-        """Return the addresses that the sandbox may reach even if they belong to the node."""
+        """Return the addresses that programs may reach even if they belong to the node."""
         return [
             rule.network.network_address
             for rule in self.rules
-            if rule.network.prefixlen == rule.network.max_prefixlen
+            if rule.network.prefixlen == rule.network.max_prefixlen and not rule.traffic.is_proxied
         ]
 
     def _has_rule_for(self, address: Address) -> bool:
@@ -269,11 +279,6 @@ def with_model(
     if model.address is None:
         names = ((model.host, MODEL_GROUP), *((name, n + 1) for name, n in policy.names))
         return replace(policy, names=names, groups=(traffic, *policy.groups))
-    if not policy.may_have_model(model.address):
-        raise InvalidArgumentError(
-            f"model: {model.host} is not a public address: an operator must allow it with "
-            "prism-agent --private-models"
-        )
     return replace(policy, rules=(Rule(IPv4Network(model.address), traffic), *policy.rules))
 
 

@@ -181,7 +181,7 @@ class ProxiedHosts:
             listener = undo.enter_context(await listen(PROXY_PORTS[HTTPS_PORT]))
             if url is not None:
                 own = undo.enter_context(await listen(MODEL_PORT, is_diverted=True))
-                dial_model = partial(self._dial_model, sandbox_id, project, directory, url)
+                dial_model = partial(self._dial_model, sandbox_id, project, directory, policy, url)
                 model = ProxiedModel(url, own, dial_model)
             if mode is not Mode.DIRECT and self.store is not None:
                 plain = await listen(PROXY_PORTS[HTTP_PORT])
@@ -190,7 +190,7 @@ class ProxiedHosts:
                 self._downloads[sandbox_id] = downloads
                 self.store.add(sandbox_id, spec)
             undo.pop_all()
-        dial = partial(self._dial, sandbox_id, project, directory, frozenset(hosts))
+        dial = partial(self._dial, sandbox_id, project, directory, policy)
         served = ProxiedSandbox(
             project=project,
             memory_bytes=_memory_bytes(spec),
@@ -258,7 +258,7 @@ class ProxiedHosts:
         sandbox_id: str,
         project: str,
         directory: Path,
-        secret_hosts: frozenset[str],
+        policy: Policy,
         host: str,
         port: int,
     ) -> socket.socket:
@@ -268,8 +268,10 @@ class ProxiedHosts:
             OSError: The sandbox can reach no address of the host.
         """
         downloads = self._downloads.get(sandbox_id)
-        has_secret = host in secret_hosts and port == HTTPS_PORT
+        has_secret = host in policy.secret_hosts and port == HTTPS_PORT
         address = None if has_secret else _parse_address(host)
+        if policy.is_model(host) and not address:  # the request would have no step
+            raise OSError(0, "it is the model: look up its name, and use the URL of `model`")
         if downloads is not None and downloads.mode is not Mode.CACHE and (has_secret or address):
             why = (
                 "the host gets a secret" if has_secret else "it is not HTTP/1.1 to an allowed name"
@@ -286,9 +288,11 @@ class ProxiedHosts:
         return await self._connect(sandbox_id, project, directory, host, port, addresses, mark)
 
     async def _dial_model(
-        self, sandbox_id: str, project: str, directory: Path, url: ModelUrl
+        self, sandbox_id: str, project: str, directory: Path, policy: Policy, url: ModelUrl
     ) -> socket.socket:
         """Like `_dial`, for the model of a sandbox."""
+        if why := policy.why_model_is_forbidden():
+            raise OSError(0, why)
         host = url.host
         found = [url.address] if url.address else await self._dns_servers.resolve(sandbox_id, host)
         return await self._connect(

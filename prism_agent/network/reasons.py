@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.network.policy import PEER_ADDRESSES, Policy, Ports, Traffic
+from prism_agent.network.policy import MODEL_ADDRESS, PEER_ADDRESSES, Policy, Ports, Traffic
 from prism_agent.network.proxy.headers import HTTPS_PORT
 from prism_contract.egress import (
     RESERVED,
@@ -169,6 +169,9 @@ class Reasons:
         if address in PEER_ADDRESSES:
             # Suggest no option: a rule would open this address outside the node, not a sandbox.
             connection.detail = "no sandbox in the same private network has this address"
+            return
+        if address == MODEL_ADDRESS:
+            connection.detail = "the name of the model has only the model's port"
             return
         if verdict is Verdict.OWN_ADDRESS:
             name = ""

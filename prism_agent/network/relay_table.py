@@ -40,6 +40,7 @@ _DESTINATIONS_AT: Final = _HEADER.size + 2 * _DESTINATION.size
 _ANSWERS_AT: Final = _DESTINATIONS_AT + _DESTINATIONS_MAX * _DESTINATION.size
 _TABLE_BYTES: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
 #: The addresses that the sandbox may reach even if they belong to the node, and their number.
+#: The IPv4 address of a model is followed by its port, which is then the only one.
 _OWN: Final = struct.Struct(f"={16 * RULES_MAX}sQ")
 #: Counters are clamped to this value. No real counter is larger, and sums of clamped values still
 #: fit into the messages.
@@ -96,12 +97,14 @@ def _read_rules(directory: Path) -> list[Rule]:
     return msgspec.msgpack.decode(data[_OWN.size :], type=list[Rule])
 
 
+def _own_entry(rule: Rule) -> bytes:
+    port = rule.ports[0][0].to_bytes(2) if rule.is_proxied else b""
+    return (ip_address(rule.target).packed + port).ljust(16, b"\0")
+
+
 def _write_rules(directory: Path, rules: Sequence[Rule]) -> None:
-    own = [
-        ip_address(rule.target).packed.ljust(16, b"\0")
-        for rule in rules
-        if not rule.is_name and "/" not in rule.target
-    ][:RULES_MAX]  # the control plane refuses more
+    single = [rule for rule in rules if not rule.is_name and "/" not in rule.target]
+    own = [_own_entry(rule) for rule in single[:RULES_MAX]]  # the control plane refuses more
     data = _OWN.pack(b"".join(own), len(own)) + msgspec.msgpack.encode(rules)
     # In place, because the connector has the file open.
     file = os.open(directory / RULES_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -155,10 +155,10 @@ class AttachedExec:
         """
         request = pb.GetSandboxRequest(sandbox=self._sandbox)
         try:
-            network = self._client.call(
-                lambda stubs: stubs.sandboxes.GetSandbox, request
-            ).spec.network
-            has_log = network.mode == pb.NETWORK_MODE_EGRESS or network.HasField("private")
+            spec = self._client.call(lambda stubs: stubs.sandboxes.GetSandbox, request).spec
+            network = spec.network
+            has_rules = network.mode == pb.NETWORK_MODE_EGRESS
+            has_log = has_rules or network.HasField("private") or bool(spec.model)
             options = missing_options(self._refused(), network) if has_log else []
         except PrismError:
             return ""

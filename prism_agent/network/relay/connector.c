@@ -129,7 +129,8 @@ static enum route handle_request(const struct connector *connector, size_t echo_
     struct request *request = &message.request;
     if (!is_valid(request) || !passes_firewall(connector, request))
         return ROUTE_NONE;
-    enum route route = find_route(&request->destination, request->is_ipv6, request->is_tunnel);
+    uint16_t tcp_port = request->protocol == IPPROTO_TCP ? request->destination_port : 0;
+    enum route route = find_route(&request->destination, tcp_port, request->is_ipv6, request->is_tunnel);
     if (route != ROUTE_OPEN)
         return route;
     if (is_ping(request)) {

@@ -116,11 +116,16 @@ static bool may_reach_own(const struct address *address)
     return false;
 }
 
-enum route find_route(const struct address *destination, bool is_ipv6, bool is_tunnel)
+enum route find_route(const struct address *destination, uint16_t tcp_port, bool is_ipv6, bool is_tunnel)
 {
     int type = route_type(destination, is_ipv6);
-    if (type == RTN_LOCAL)
-        return may_reach_own(destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
+    if (type == RTN_LOCAL) {
+        /* The entry of a model has its port after its IPv4 address. */
+        struct address model = *destination;
+        if (!is_ipv6)
+            memcpy(model.bytes + 4, &tcp_port, sizeof tcp_port);
+        return may_reach_own(destination) || may_reach_own(&model) ? ROUTE_OPEN : ROUTE_TO_NODE;
+    }
     /* A node behind a proxy may have no default route. */
     return type == RTN_UNICAST || (type == RTN_UNSPEC && is_tunnel) ? ROUTE_OPEN : ROUTE_NONE;
 }

@@ -7,8 +7,8 @@
 enum route { ROUTE_OPEN, ROUTE_NONE, ROUTE_TO_NODE };
 
 /* Returns whether the sandbox may send a packet to a destination, as far as the node's own routes
-   decide. */
-enum route find_route(const struct address *destination, bool is_ipv6, bool is_tunnel);
+   decide. `tcp_port` is in network byte order, and 0 for other protocols. */
+enum route find_route(const struct address *destination, uint16_t tcp_port, bool is_ipv6, bool is_tunnel);
 
 /* The file at `rules_path` begins with the addresses of the node that the sandbox may reach. */
 int open_routes(const char *rules_path);

@@ -1,14 +1,20 @@
 """The option `model`: what a sandbox reaches, and the steps of its requests (docs/adr/0265)."""
 
+import asyncio
+import contextlib
+import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
+from prism_agent.linux.network_namespace import open_socket
 from prism_client import AsyncSandbox, PrismError
 from tests.rigs.downloads import HOST, INTERNAL, OTHER, STATUS, URL, World, curl, run, run_world
+from tests.rigs.fakes.internet import HOST as NODE
 from tests.rigs.fakes.internet import METADATA, PRIVATE
+from tests.rigs.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -109,3 +115,67 @@ async def test_the_model_stays_after_new_rules_and_a_restart(nodes: World) -> No
     await nodes.restart("tproxy")
     await run(sandbox, ask)
     assert len(await _turns(sandbox)) == 4
+
+
+async def test_a_model_on_the_node_opens_no_other_port_of_the_node(nodes: World) -> None:
+    await nodes.add_node("home", "namespaces", f"--private-models={NODE}")
+
+    def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        writer.write_eof()
+        stack.callback(writer.close)
+
+    with contextlib.ExitStack() as stack:
+        for port in (8000, 8001):
+            listener = await open_socket(nodes.internet.host_netns_fd, socket.AF_INET)
+            listener.bind((NODE, port))
+            stack.callback((await asyncio.start_server(answer, sock=listener)).close)
+        sandbox = await _create(nodes, f"http://{NODE}:8000", "home", allow=["192.0.2.0/24"])
+        assert await curl(sandbox, f"http://{NODE}:8000") == "ok"
+        assert await curl(sandbox, f"http://{NODE}:8001") == "<7>"
+
+
+@pytest.mark.parametrize("downloads", ["direct", "cache"])
+async def test_the_other_ports_of_the_proxy_do_not_lead_to_the_model(
+    nodes: World, downloads: str
+) -> None:
+    if downloads == "direct":
+        await nodes.prism.secrets.create("HIDDEN", "sk-0123456789abcdef", hosts=[HOST])
+        sandbox = await _create(nodes, URL, secrets=["HIDDEN"])
+    else:
+        sandbox = await _create(nodes, URL, downloads=downloads, allow_dns=["*.example.org"])
+    path = f"/made/hidden-{downloads}"
+    around = "--resolve", f"{HOST}:443:127.0.0.54"
+    assert await curl(sandbox, *STATUS, *around, "-d", "prompt", URL + path) == "502"
+    assert not nodes.requests(path)
+
+
+async def test_no_rule_is_suggested_for_the_address_of_the_models_name(nodes: World) -> None:
+    sandbox = await _create(nodes, URL)
+    assert await curl(sandbox, f"http://{HOST}") == "<7>"
+
+    async def refused() -> list[Any]:
+        return [it for it in (await sandbox.connections()).connections if it.port == 80]
+
+    await until(refused)
+    assert not (await refused())[0].allow_option
+
+
+async def test_prismctl_names_the_rule_that_a_sandbox_with_a_model_lacks(nodes: World) -> None:
+    sandbox = await _create(nodes, MODEL)
+    done = await nodes.prismctl("exec", sandbox.name, "--", "curl", "-s", URL, status=6)
+    assert HOST in done.stderr
+    assert "has no network" not in done.stderr
+
+
+async def test_rules_still_change_after_the_operator_has_forbidden_the_model(nodes: World) -> None:
+    await nodes.add_node("later", "namespaces", _ALLOWED)
+    sandbox = await _create(nodes, MODEL, "later", allow_dns=[OTHER])
+    await run(sandbox, f"curl -sf {MODEL}/made/earlier")
+    agent = nodes.agents["later"]
+    agent.flags = tuple(it for it in agent.flags if it != _ALLOWED)
+    await nodes.restart("later")
+    await sandbox.update(allow=[], allow_dns=[HOST])
+    assert await curl(sandbox, f"http://{OTHER}/made/later") == "<6>"
+    assert await curl(sandbox, *STATUS, f"http://{HOST}/made/later") == "200"
+    assert "--private-models" in await curl(sandbox, f"{MODEL}/made/later")

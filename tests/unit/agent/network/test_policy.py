@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network import policy
 from prism_agent.network.policy import Policy, parse_policy
+from prism_contract.model_urls import parse_model_url
 from tests import needs
 from tests.rigs.programs import run_program
 
@@ -88,6 +89,13 @@ def test_a_cached_answer_of_the_node_or_a_metadata_service_needs_an_exact_rule()
         assert exact.needs_rule(IPv4Address(address))
         assert [each.may_reach(address, 80) for each in (exact, wide)] == [True, False]
     assert not wide.may_reach("no address", 80)
+
+
+def test_a_model_on_the_node_opens_no_cached_answer_of_the_node() -> None:
+    found = policy.with_model(None, parse_model_url(f"http://{PUBLIC}:8000"), ())
+    assert found is not None
+    assert found.needs_rule(PUBLIC)
+    assert not found.may_reach(str(PUBLIC), 80)
 
 
 def test_a_rule_for_another_port_of_its_address_does_not_hide_the_downloads_of_a_name() -> None:
