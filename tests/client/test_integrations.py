@@ -255,3 +255,17 @@ def test_code_of_smolagents_does_not_disturb_the_protocol(code: str, output: str
     ended = subprocess.run(command, input=request, capture_output=True, text=True, check=True)
     assert ended.stderr == f"{output}END"
     assert len(ended.stdout.splitlines()) == 1
+
+
+def test_a_restart_of_the_node_is_a_fault_for_a_trial_with_only_a_model() -> None:
+    found = load("harbor/faults.py", Mock(), "harbor")
+    before = pb.Sandbox(state=pb.SANDBOX_STATE_READY, spec=pb.SandboxSpec(model="http://a.b"))
+    now = pb.Sandbox(state=before.state, spec=before.spec)
+    now.usage.agent_start_time.seconds = 1
+    connection = Mock()
+    connection.to.return_value.call = AsyncMock(return_value=pb.ListExecsResponse())
+    faults = found["Faults"](connection, "trial")
+    faults.watch.__globals__["get_with_usage"] = AsyncMock(side_effect=[before, now])
+    asyncio.run(faults.watch("main", AsyncMock()))
+    with pytest.raises(RuntimeError, match="requests to the model"):
+        asyncio.run(faults.check())

@@ -174,6 +174,8 @@ class Faults:
                 has_restarted = agent_start.ToNanoseconds() > now.ready_time.ToNanoseconds()
             else:
                 has_restarted = agent_start != initial.usage.agent_start_time
+            if now.spec.model and has_restarted:
+                return "prism-agent was restarted on its node, and requests to the model failed"
             if has_dns and has_restarted:
                 return "prism-agent was restarted on its node, and DNS did not work meanwhile"
         except PrismError as error:
