@@ -331,6 +331,8 @@ def with_repeats(spec: Spec) -> Spec:
     return replace(spec, for_agent=proto.SerializeToString(deterministic=True))
 
 
+@functools.lru_cache(maxsize=_SPECS_MAX)
+@functools.lru_cache(maxsize=_SPECS_MAX)
 def with_parent(spec: Spec, sandbox_id: str, step: int) -> Spec:
     """Return a spec with this parent, unless the spec has a parent or the new one is invalid."""
     proto = sandbox_pb2.SandboxSpec.FromString(spec.for_agent)

@@ -217,3 +217,10 @@ def test_fingerprint_ignores_request_id_waiting_and_order_of_maps() -> None:
 def test_error_for_a_negative_limit_names_the_minimum() -> None:
     with pytest.raises(InvalidArgumentError, match="must be 1m to"):
         parse(limit(cpu_millicores=-5))
+
+
+def test_sandboxes_from_the_same_step_share_one_spec() -> None:
+    spec = parse(Spec())
+    first, second = (specs.with_parent(spec, f"sb-{'0' * 20}", 1) for _ in range(2))
+    assert first is not spec
+    assert first is second
