@@ -87,14 +87,14 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         if (history := self._sandboxes.histories.find(request.sandbox)) is None:
             async with opening as call:
                 return await work(call)
-        text = await history.name_call([*step]) if key else ""
+        text = await history.writer.name_call([*step]) if key else ""
         async with _or_pending(context):
-            await history.wait_for_files()
+            await history.writer.wait_for_files()
         async with opening as call, contextlib.AsyncExitStack() as stack:
             if (gate := self._sandboxes.histories.gate(request.sandbox)) is not None:
                 stack.callback(history.drop_call, key)
                 # A step that has ended during the wait may get a part of this call's changes.
-                exposure = Exposure.OVERLAP if history.has_unread_files() else Exposure.NONE
+                exposure = Exposure.OVERLAP if history.writer.has_unread_files() else Exposure.NONE
                 exposure = Exposure.NETWORK if gate.can_change_volumes else exposure
                 await gate.begin(key, text, exposure)
             is_atomic = isinstance(request, sandbox_pb2.WriteFileRequest)

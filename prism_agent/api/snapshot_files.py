@@ -79,7 +79,8 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             request, context, _list_changes, request.required_paths[:], request.with_times
         )
         if (history := self._views.sandboxes.histories.find(request.sandbox)) is not None:
-            await context.write(pb.ListChangesResponse(last_step=max(0, history.next_number - 1)))
+            last_step = max(0, history.writer.next_number - 1)
+            await context.write(pb.ListChangesResponse(last_step=last_step))
 
     async def ReadChanges(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: pb.ReadChangesRequest, context: _Context

@@ -113,7 +113,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         async with hold_files(self._sandboxes, self._store, request.sandbox) as (record, disk):
             snapshot = new_snapshot(self._images, request, record)
             history = self._sandboxes.histories.find(request.sandbox)
-            last_step = 0 if history is None else history.next_number - 1
+            last_step = 0 if history is None else history.writer.next_number - 1
             saved = await self._store.save(
                 snapshot,
                 disk,

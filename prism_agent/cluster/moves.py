@@ -183,8 +183,8 @@ class Moves:
                 offer.disks[key].began_with_disk = record.began_with_disk
                 if (recorder := self._sandboxes.histories.find(key)) is not None:
                     # The history of a saved machine has no end yet. This node will add one.
-                    kept_numbers = 0 if recorder.has_ended else 1
-                    offer.disks[key].next_step = recorder.next_number + kept_numbers
+                    kept_numbers = 0 if recorder.writer.has_ended else 1
+                    offer.disks[key].next_step = recorder.writer.next_number + kept_numbers
                 for blob_id in record.layers:
                     move.offered[blob_id] = await move.run(self._layers.chunks.open, blob_id)
                 if record.has_memory:

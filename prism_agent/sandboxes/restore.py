@@ -89,7 +89,7 @@ class RestoreHandler:
                     # Otherwise the sandbox would depend on the node that has the snapshot.
                     blobs = tuple(it.blob for it in reversed(image.saved))
                     await self._histories.layers.load_unless_in_log(
-                        blobs, history.stream.log, state.project_of(sandbox_id)
+                        blobs, history.writer.stream.log, state.project_of(sandbox_id)
                     )
             check_disk_limit(image, spec)
             check_files_fit(image, spec)
@@ -161,7 +161,7 @@ class RestoreHandler:
                     retry_s = min(2 * retry_s, limits.DELETE_RETRY_MAX_S)
         handle.execs.is_saved = False
         if (history := self._histories.find(record.sandbox_id)) is not None:
-            await history.is_idle.wait()
+            await history.writer.is_idle.wait()
         _forget_files(record)
         state.perform(state.reconciler.discarded(record.sandbox_id))
 

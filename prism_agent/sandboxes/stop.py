@@ -53,9 +53,9 @@ class StopHandler:
         now_s = asyncio.get_running_loop().time()
         grace = handle.grace = GracePeriod(action.grace_s, now_s + action.grace_s)
         history = self._histories.find(action.sandbox_id)
-        if history and grace.length_s and handle.running and history.has_unread_files():
+        if history and grace.length_s and handle.running and history.writer.has_unread_files():
             grace.has_begun = False
-            grace.kill_at_s = now_s if history.is_abandoned else now_s + _FILES_WAIT_S
+            grace.kill_at_s = now_s if history.writer.is_abandoned else now_s + _FILES_WAIT_S
         else:
             # The processes cannot end while they wait for their disk.
             handle.disk.interrupt_copy()
@@ -99,7 +99,7 @@ class StopHandler:
         if not delete and handle.running is not None:
             # A stopped sandbox pays for its disk, which can be measured only while it runs.
             usage.count_now(state, handle)
-        lists_losses = history is not None and (history.is_leaving or not delete)
+        lists_losses = history is not None and (history.writer.is_leaving or not delete)
         retry_s = limits.DELETE_RETRY_S
         while True:
             try:
@@ -110,7 +110,8 @@ class StopHandler:
                     async with handle.disk if history else nullcontext():  # a step may be read
                         await end(handle.record)
                 if history is not None and handle.record.has_lost_writes:
-                    history.give_up_files("the machine was killed before it had written its disk")
+                    why = "the machine was killed before it had written its disk"
+                    history.writer.give_up_files(why)
                 handle.has_processes = False
                 if handle.record.has_memory and (history or not delete):
                     disk = state.journal.directory(handle.record.sandbox_id) / DISK
@@ -138,10 +139,10 @@ class StopHandler:
 
     async def _wait_for_files(self, history: Recorder, grace: GracePeriod) -> None:
         """Begin the grace period when handlers of SIGTERM can no longer change an earlier step."""
-        await self._wait(grace, [history.wait_for_files()])
+        await self._wait(grace, [history.writer.wait_for_files()])
         now_s = asyncio.get_running_loop().time()
         if grace.length_s and now_s >= grace.kill_at_s:
-            history.give_up_files("the sandbox was stopped before these files were read")
+            history.writer.give_up_files("the sandbox was stopped before these files were read")
         grace.has_begun = True
         grace.kill_at_s = now_s + grace.length_s
         history.handle.disk.interrupt_copy()

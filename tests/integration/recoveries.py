@@ -32,8 +32,8 @@ from prism_agent.data.logs.segment import is_pack
 send = held(Sender._send, "mute")
 Sender._send = lambda self, it: (held(send, "no-packs") if is_pack(it) else send)(self, it)
 Loader.fetch_all = held(Loader.fetch_all, "deaf")
-from prism_agent.sandboxes.history import recorder
-recorder._LEAVE_WAIT_S = 1.0
+from prism_agent.sandboxes.history import writer
+writer._LEAVE_WAIT_S = 1.0
 """
 
 

@@ -31,9 +31,9 @@ _DIGEST = "find /v -type f | sort | xargs cksum | cksum"
 _FAULTS = """
 import asyncio, os
 from prism_agent.sandboxes import stop
-from prism_agent.sandboxes.history import appender, histories, recorder
+from prism_agent.sandboxes.history import appender, histories, writer
 histories._STORE_WAIT_S = 0.2
-async def store(self, store=recorder.Recorder._store):
+async def store(self, store=writer.StepWriter._store):
     while os.path.exists("{0}/hold"):
         await asyncio.sleep(0.02)
     return await store(self)
@@ -41,7 +41,7 @@ def append(*arguments, append=appender._append):
     if os.path.exists("{0}/full"):
         raise OSError(28, "full")
     append(*arguments)
-recorder.Recorder._store, appender._append = store, append
+writer.StepWriter._store, appender._append = store, append
 """
 
 

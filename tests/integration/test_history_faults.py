@@ -24,12 +24,12 @@ pytestmark = needs.sandboxes
 #: For agents: while their directory has the file `slow`, they store no step.
 _SLOW = """
 import asyncio
-from prism_agent.sandboxes.history.recorder import Recorder
-async def store(self, *arguments, store=Recorder._store):
+from prism_agent.sandboxes.history.writer import StepWriter
+async def store(self, *arguments, store=StepWriter._store):
     while (self._directory.parents[1] / "slow").exists():
         await asyncio.sleep(0.02)
     return await store(self, *arguments)
-Recorder._store = store
+StepWriter._store = store
 """
 
 
@@ -88,8 +88,8 @@ async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
 async def test_a_command_that_ends_too_late_to_become_a_step_has_no_result(tmp_path: Path) -> None:
     # As when an agent finds both the end of a command and an expired lease.
     prelude = (
-        "from prism_agent.sandboxes.history.recorder import Recorder\n"
-        "Recorder.is_abandoned = property(lambda self: (self._directory / 'left').exists())\n"
+        "from prism_agent.sandboxes.history.writer import StepWriter\n"
+        "StepWriter.is_abandoned = property(lambda self: (self._directory / 'left').exists())\n"
     )
     async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")

@@ -39,7 +39,7 @@ async def test_no_other_replica_answers_for_a_writer_that_still_stores_a_step() 
 async def test_only_a_machine_loses_its_unread_steps_in_a_crash(is_machine: bool) -> None:
     histories = Mock(state=Mock(is_machine=AsyncMock(return_value=is_machine)))
     await Histories.crashed(histories, "sb")
-    assert histories.find().give_up_files.called == is_machine
+    assert histories.find().writer.give_up_files.called == is_machine
 
 
 @pytest.mark.parametrize("is_idle", [True, False])

@@ -95,7 +95,7 @@ class StepAppender:
         self.redactor = texts.Redactor(project)
         #: The programs for the next steps.
         self.programs = texts.Programs()
-        #: In a restorable sandbox: `Recorder.run`, and some names in /dev/shm for the next steps.
+        #: In a restorable sandbox: `StepWriter.run`, and some names in /dev/shm for the next steps.
         self.run = 0
         self.memory_files: list[str] = []
         #: Whether a restart of the start command would be a loss.

@@ -38,7 +38,7 @@ class GatedCommand:
         self._gate = gate
         self._received = received
         self.execs = gate.recorder.handle.execs
-        self._comparison = Comparison(received, gate.recorder.run)
+        self._comparison = Comparison(received, gate.writer.run)
         self._is_released = False
 
     def close(self) -> None:
@@ -75,7 +75,7 @@ class GatedCommand:
         if start.helper or start.restarts:
             await (gate.admit() if start.helper else gate.admit(key, ignores_losses=True))
             return await (await prepare()).start(start, exec_id)
-        text = await gate.recorder.name_call(_argv_of(start))
+        text = await gate.writer.name_call(_argv_of(start))
         await gate.admit(key)
         if self._received.run and key not in gate.ledger.in_doubt and gate.can_change_outside:
             # Its client knows of a first run, so a replica may have lost the last checkpoint.
@@ -86,7 +86,7 @@ class GatedCommand:
             execs.owed_results.add(self)  # its step may keep only a part of the result
             exposure = Exposure.NETWORK if gate.can_change_outside else exposure
         await gate.begin(key, text, exposure, is_retry=bool(self._received.run))
-        await gate.recorder.wait_for_files()
+        await gate.writer.wait_for_files()
         return await execs.start(start, exec_id)
 
     async def attach(self, start: pb.AttachStart) -> Exec:
@@ -94,7 +94,7 @@ class GatedCommand:
         gate = self._gate
         received = self._received
         key = key_of(start.exec_id)
-        is_other_run = received.run not in (0, gate.recorder.run)
+        is_other_run = received.run not in (0, gate.writer.run)
         if (exec_ := self.execs.find(start.exec_id)) is not None:
             if received.run and self._comparison.is_equal:
                 gate.ledger.caught_up(key)
@@ -131,7 +131,7 @@ class GatedCommand:
 
     def describe(self, started: pb.ExecStarted) -> None:
         """Add to the first response what the client needs for a repeat."""
-        started.run = self._gate.recorder.run
+        started.run = self._gate.writer.run
         if started.HasField("exit"):
             started.exit.durable_step = self._gate.durable_step
 
@@ -173,7 +173,7 @@ class GatedCommand:
         if exec_.running and self._received.can_repeat:
             self.execs.signal(exec_, SIGKILL)
             await exec_.wait()
-        text = await self._gate.recorder.name_call(exec_.record.argv)
+        text = await self._gate.writer.name_call(exec_.record.argv)
         await self._gate.diverged(key_of(exec_.record.exec_id), text)
 
 

@@ -1,4 +1,4 @@
-"""Gives the recorder of a sandbox the sandbox's disk, and tells it what lies below the disk."""
+"""Gives the `StepWriter` of a sandbox the sandbox's disk, and tells it what lies below the disk."""
 
 import asyncio
 import contextlib

@@ -65,6 +65,7 @@ class Gate:
 
     def __init__(self, state: AgentState, recorder: Recorder) -> None:
         self.recorder = recorder
+        self.writer = recorder.writer
         self._state = state
         self._handle = recorder.handle
         record = self._handle.record
@@ -80,12 +81,12 @@ class Gate:
             own = msgspec.msgpack.decode(self._path.read_bytes(), type=Checkpoint)
             start = msgspec.structs.replace(own, finished=start.finished)
             self._written_version = self._copied_version = -1
-        self.ledger = Ledger(start, recovery.count if recovery else 0, recorder.next_number - 1)
-        if (log := recorder.log) is not None:
+        self.ledger = Ledger(start, recovery.count if recovery else 0, self.writer.next_number - 1)
+        if (log := self.writer.log) is not None:
             wanted = {*self.ledger.calls, *self.ledger.in_doubt}
-            for call in latest_calls(log, recorder.stream.id, wanted):
+            for call in latest_calls(log, self.writer.stream.id, wanted):
                 self.ledger.finish(call)
-            self.ledger.steps_stored(recorder.next_number - 1)
+            self.ledger.steps_stored(self.writer.next_number - 1)
         self._writing = asyncio.Lock()
         self._turns = WeakValueDictionary[int, asyncio.Lock]()
         #: Whether the proxy has given the sandbox a connection that later commands may still use.
@@ -154,7 +155,7 @@ class Gate:
         if policy in (Policy.STATUS, Policy.SIGNAL) or not has_data:
             await self.commit()
         elif policy is Policy.LOGS:  # a command that has ended must not run again either
-            self.recorder.require_copy(self.recorder.next_number - 1)
+            self.writer.require_copy(self.writer.next_number - 1)
             await self.release()
         else:
             await self.release_read(may_fail=may_fail)
@@ -276,7 +277,7 @@ class Gate:
 
     async def before_turn(self) -> None:
         """Wait until a recovery would find the steps so far. Then the model may get a request."""
-        self.recorder.require_copy(self.recorder.next_number - 1)
+        self.writer.require_copy(self.writer.next_number - 1)
         await self.commit()
 
     async def before_connecting(self) -> None:
@@ -290,7 +291,7 @@ class Gate:
     @property
     def durable_step(self) -> int:
         """The last step with changes that has its second copy; 0 if none is known."""
-        return self.recorder.last_copied_change
+        return self.writer.last_copied_change
 
     async def release(self, key: int = 0) -> None:
         """Wait until the result of the call with a key, or other data, may leave the node."""
@@ -328,9 +329,9 @@ class Gate:
             SandboxGoneError: The sandbox goes on elsewhere, perhaps without them.
             WrongStateError: The log takes no more records.
         """
-        await self.recorder.wait_until_stored()
+        await self.writer.wait_until_stored()
         await self._copy_checkpoint()
-        await self.recorder.wait_for_copies()
+        await self.writer.wait_for_copies()
         await self._confirm()
 
     async def _copy_checkpoint(self) -> None:
@@ -341,20 +342,20 @@ class Gate:
                 text = f"the node cannot record the call: {error.strerror or error}"
                 raise WrongStateError(text, reason="NOT_REPLICATED") from None
             version = self._written_version
-            await self.recorder.wait_for_checkpoint(self._entry_number)
+            await self.writer.wait_for_checkpoint(self._entry_number)
             self._copied_version = max(self._copied_version, version)
 
     async def _confirm(self) -> None:
         await self._state.fence.confirm(self._handle)
-        if self.recorder.is_abandoned:
+        if self.writer.is_abandoned:
             raise SandboxGoneError("the sandbox has left this node")
 
-    # ── the events of the recorder (`StepListener`) ──
+    # ── the events of the history (`StepListener` and `CallListener`) ──
 
     def step_added(self, number: int, key: int) -> None:
         """Pass a new step on to the ledger."""
         if self.ledger.step_added(number, key, _now_ms()):
-            self.recorder.require_copy(number)
+            self.writer.require_copy(number)
 
     def turn_added(self, number: int) -> None:
         """Pass on that a new step is a turn."""
@@ -365,9 +366,9 @@ class Gate:
         async with self._writing:
             if (version := self.ledger.version) != self._written_version:
                 data = msgspec.msgpack.encode(self.ledger.checkpoint())
-                log = self.recorder.open_log()
+                log = self.writer.open_log()
                 self._entry_number = await run_in_thread(
-                    self._append, log, self.recorder.stream.id, data
+                    self._append, log, self.writer.stream.id, data
                 )
                 self._written_version = version
 
@@ -405,7 +406,7 @@ class Gate:
             if key not in records:  # it has never started, or is a file call
                 self.ledger.drop(key)
         for key, it in records.items():
-            is_open = it.step >= self.recorder.next_number or not (it.step or it.settled)
+            is_open = it.step >= self.writer.next_number or not (it.step or it.settled)
             if is_open and key not in self.ledger.calls:
                 exposure = exposure_of(has_terminal=bool(it.terminal), is_detached=it.detached)
                 self.ledger.begin(key, "", exposure, is_retry=False)

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -21,6 +21,7 @@ from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.marks import MarkServer, Turns
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.tracking import Tracking
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
@@ -99,8 +100,9 @@ class Histories:
         """Record the steps of a sandbox from now on, if it has a history."""
         if handle.spec.HasField("history"):
             self._recorders[handle.record.sandbox_id] = recorder = Recorder(self, handle)
-            if recorder.is_restorable:
-                recorder.listener = gate = Gate(self.state, recorder)
+            if recorder.writer.is_restorable:
+                gate = Gate(self.state, recorder)
+                recorder.listener = recorder.writer.listener = gate
                 self._gates[handle.record.sandbox_id] = gate
             if handle.spec.model:
                 sandbox_id = handle.record.sandbox_id
@@ -113,7 +115,7 @@ class Histories:
         self._gates.pop(sandbox_id, None)
         self._turns.pop(sandbox_id, None)
         if (recorder := self._recorders.pop(sandbox_id, None)) is not None:
-            recorder.close()
+            recorder.writer.close()
 
     def find(self, sandbox_id: str) -> Recorder | None:
         """Return the recorder of a sandbox; None if it has no history."""
@@ -147,17 +149,18 @@ class Histories:
             await turns.begin(method, path)
 
     async def wait_for_files(self, sandbox_id: str) -> None:
-        """Call `Recorder.wait_for_files`, if the sandbox has a history."""
+        """Call `StepWriter.wait_for_files`, if the sandbox has a history."""
         if (recorder := self.find(sandbox_id)) is not None:
-            await recorder.wait_for_files()
+            await recorder.writer.wait_for_files()
 
     async def crashed(self, sandbox_id: str) -> None:
         """Turn the unread steps of a crashed machine into gaps, because its page cache is gone."""
-        if (recorder := self.find(sandbox_id)) is not None and recorder.has_unread_files():
+        recorder = self.find(sandbox_id)
+        if recorder is not None and recorder.writer.has_unread_files():
             with contextlib.suppress(OSError):
                 if not await self.state.is_machine(recorder.handle):
                     return
-            recorder.give_up_files("the machine has ended before these files were read")
+            recorder.writer.give_up_files("the machine has ended before these files were read")
 
     def read_failed(self, handle: SandboxHandle, why: str) -> None:
         """End a restorable sandbox that cannot read the step from which it has started.
@@ -165,26 +168,29 @@ class Histories:
         Its programs would go on with other results. Its recovery waits for a replica instead.
         """
         recorder = self.find(handle.record.sandbox_id)
-        if recorder is None or not recorder.is_restorable or handle.end_reason is not None:
+        if recorder is None or not recorder.writer.is_restorable or handle.end_reason is not None:
             return
         is_running = self.state.reconciler.sandboxes[handle.record.sandbox_id].phase is Phase.READY
         if is_running and handle.footprint and parse_step_name(plain_name(handle.spec.image)):
             handle.end_reason = HISTORY_UNREACHABLE, why  # from now on, no exec gets a result
             self._start(partial(kill_immediately, handle, HISTORY_UNREACHABLE, why))
 
-    def unprotected(self) -> list[Recorder]:
-        """Return the recorders of the restorable sandboxes whose last step has no files."""
-        return [it for it in self._recorders.values() if it.gap and it.is_restorable]
+    def unprotected(self) -> list[StepWriter]:
+        """Return the writers of the restorable sandboxes whose last step has no files."""
+        return [it for it in self._writers() if it.gap and it.is_restorable]
+
+    def _writers(self) -> Iterator[StepWriter]:
+        return (it.writer for it in self._recorders.values())
 
     async def run(self) -> None:
-        """Run the tasks of the recorders and of the logs, until cancelled."""
+        """Run the tasks of the writers and of the logs, until cancelled."""
         async with asyncio.TaskGroup() as self._group:
             self._group.create_task(self.logs.run())
             while self._pending:
                 self._start(self._pending.pop())
             while await self._has_worked.wait():
                 await asyncio.sleep(_MEMORY_CHECK_S)
-                if all(each.is_idle.is_set() for each in self._recorders.values()):
+                if all(each.is_idle.is_set() for each in self._writers()):
                     self._has_worked.clear()
                 await self._limit_memory()
 
@@ -193,7 +199,7 @@ class Histories:
         # Lists that are in use get their memory first, because only idle ones can be moved.
         loaded = [
             (it.is_idle.is_set(), it.tracker)
-            for it in self._recorders.values()
+            for it in self._writers()
             if it.tracker is not None and it.tracker.is_loaded
         ]
         loaded.sort(key=lambda it: (it[0], it[1].cache.own_bytes + it[1].cache.shared_bytes))
@@ -217,9 +223,9 @@ class Histories:
             for trackers in excess.values():
                 group.create_task(_unload(trackers))
 
-    def wake(self, recorder: Recorder) -> None:
-        """Start a task that runs `Recorder.work`."""
-        self._start(recorder.work)
+    def wake(self, writer: StepWriter) -> None:
+        """Start a task that runs `StepWriter.work`."""
+        self._start(writer.work)
         self._has_worked.set()
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
@@ -235,12 +241,12 @@ class Histories:
             StepPendingError: They need more time.
         """
         recorder = self.find(stream.partition(".")[0])
-        if recorder is None or recorder.stream.id != stream:
+        if recorder is None or recorder.writer.stream.id != stream:
             return None
         async with or_pending():
-            await recorder.wait_for_end()
-            await recorder.wait_until_stored()
-        return recorder.problem
+            await recorder.writer.wait_for_end()
+            await recorder.writer.wait_until_stored()
+        return recorder.writer.problem
 
     def set_quota_left(self, quota_left: Mapping[str, int]) -> None:
         """Replace the remaining quota of all projects. One that is not listed has no limit."""

@@ -15,9 +15,10 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.files.base import FileAccess
@@ -27,10 +28,13 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_agent.sandboxes.execs.start_command import MAIN_ID, main_argv
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.texts import Programs, is_script, program_name, read_output
+from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.numerals import parse_integer
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
@@ -100,6 +104,41 @@ class Agents:
         return _name_trees(first, _by_parent(own))
 
 
+class LossLister:
+    """Gives the steps of one sandbox their lists of programs, and of objects in memory."""
+
+    def __init__(self, handle: SandboxHandle, state: AgentState) -> None:
+        self._handle = handle
+        self._state = state
+        self.agents = Agents()
+        #: In a restorable sandbox: the monotonic time of the last turn or command with a result.
+        self.changed_s = 0.0
+        #: Whether the last start has resumed saved programs.
+        self.is_resumed = False
+
+    async def update(self, appender: StepAppender, steps: Sequence[PendingStep]) -> None:
+        """Set the lists with which an appender stores these steps."""
+        if appender.has_start_command and (argv := self._start_command()):
+            appender.has_start_command = not only_keeps_alive(argv)
+        if steps[-1].step.kind == history_pb2.STEP_KIND_START:
+            # A resumed machine cannot list its programs yet, so a recovery must assume some.
+            appender.programs = Programs(orphans=[[MORE]] if self.is_resumed else ())
+            appender.memory_files = []
+            return
+        changed_s = self.changed_s
+        runtimes = self._state.runtimes
+        has_turn = any(it.step.kind == history_pb2.STEP_KIND_TURN for it in steps)
+        appender.programs = await find_programs(self._handle, self.agents if has_turn else None)
+        appender.memory_files = await find_memory_files(self._handle, runtimes, changed_s)
+
+    def _start_command(self) -> list[str]:
+        """Return the start command, also after the sandbox has ended; empty if it is unknown."""
+        if (running := self._handle.running) is not None:
+            return main_argv(self._handle.spec, running.config)
+        main = self._handle.execs.find(MAIN_ID)
+        return [] if main is None else main.record.argv
+
+
 def _commands(execs: ExecManager) -> list[Exec]:
     return [
         it for it in execs.last_running() if not it.record.helper and it.record.exec_id != MAIN_ID
@@ -125,7 +164,7 @@ async def find_programs(handle: SandboxHandle, agents: Agents | None = None) -> 
         await _update_orphans(handle, agents)
     elif (agents or execs.orphaned_s > handle.orphans_listed_s) and [MORE] not in handle.orphans:
         handle.orphans = (*handle.orphans, [MORE])
-    senders = []
+    senders: list[Exec] = []
     if agents is not None:
         senders = _agent_commands(execs)
         agents.end_turn(senders)

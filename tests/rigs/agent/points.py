@@ -15,16 +15,16 @@ from unittest import mock
 from prism_agent.sandboxes.fence import Fence
 from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.sandboxes.history.gate import Gate
-from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.writer import StepWriter
 
 #: The request has arrived; a stream has begun; the call has run; its step is in the node's own log;
 #: that step has its second copy; the answer may leave.
 POINTS = ("arrived", "running", "ran", "stored", "copied", "released")
 
 
-async def _hold(recorder: Recorder, point: str) -> None:
-    directory: Path = vars(recorder)["_directory"]
-    path = directory.parents[1] / f"hold-{point}-{recorder.handle.record.sandbox_id}"
+async def _hold(writer: StepWriter, point: str) -> None:
+    directory: Path = vars(writer)["_directory"]
+    path = directory.parents[1] / f"hold-{point}-{writer.handle.record.sandbox_id}"
     with contextlib.suppress(FileNotFoundError):
         os.truncate(path, 1)  # a write would create the file again if the test has just removed it
     while path.exists():  # noqa: ASYNC110
@@ -36,10 +36,10 @@ def _wrap(owner: type, name: str, before: str = "", after: str = "") -> None:
 
     async def held(self: Any, *arguments: Any, **options: Any) -> Any:
         gate = vars(self).get("_gate", self)
-        recorder = getattr(gate, "recorder", gate)
-        await _hold(recorder, before)
+        writer = getattr(gate, "writer", gate)
+        await _hold(writer, before)
         result = await original(self, *arguments, **options)
-        await _hold(recorder, after)
+        await _hold(writer, after)
         return result
 
     setattr(owner, name, held)
@@ -51,9 +51,9 @@ def install() -> None:
     _wrap(Gate, "_enter", before="looked_up")
     _wrap(GatedCommand, "start", before="requested")
     _wrap(GatedCommand, "release_start", before="launched", after="running")
-    _wrap(Recorder, "_store", before="ran")
-    _wrap(Recorder, "_store_with_files", after="stored")
-    _wrap(Recorder, "wait_for_copies", after="copied")
+    _wrap(StepWriter, "_store", before="ran")
+    _wrap(StepWriter, "_store_with_files", after="stored")
+    _wrap(StepWriter, "wait_for_copies", after="copied")
     _wrap(Gate, "release", after="released")
     _wrap(Gate, "release_read", after="released")
     streaming = Gate.streaming
@@ -62,7 +62,7 @@ def install() -> None:
         async with contextlib.aclosing(streaming(self, *arguments)) as released:
             async for part in released:
                 yield part
-                await _hold(self.recorder, "running")
+                await _hold(self.writer, "running")
 
     mock.patch.object(Gate, "streaming", hold_parts).start()
 
@@ -80,5 +80,5 @@ def plant_early_answer() -> None:
 def plant_late_answer() -> None:
     """A bug: a node that has stood still answers without a look at its lease."""
     mock.patch.object(Fence, "confirm", mock.AsyncMock()).start()
-    mock.patch.object(Recorder, "is_abandoned", False).start()
+    mock.patch.object(StepWriter, "is_abandoned", False).start()
     mock.patch("prism_agent.api.direct._interrupt").start()

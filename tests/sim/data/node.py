@@ -367,7 +367,7 @@ class Agent(Process):
             sandbox.epoch = row.epoch
             sandbox.restore_failure = str(error)
         else:
-            await self.recording.histories.find(row.id).is_idle.wait()
+            await self.recording.histories.find(row.id).writer.is_idle.wait()
             sandbox.epoch = sandbox.restored_epoch = row.epoch
             sandbox.image = image.digest
             sandbox.layers = image.layers

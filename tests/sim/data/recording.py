@@ -133,7 +133,7 @@ class Recording:
         try:
             async with asyncio.timeout(_WAIT_S):
                 await self.histories.gate(sandbox.row.id).admit()
-                await recorder.wait_for_files()
+                await recorder.writer.wait_for_files()
         except TimeoutError:
             raise DeadlineError("the files of the last step are not read") from None
         if sandbox.is_ending:

@@ -84,7 +84,7 @@ def _replacements(
         },
         "prism_agent.data.logs.freeing": {"os": Fake(statvfs=lambda _: _DISK)},
         "prism_agent.data.logs.replica": {"os": system_calls},
-        "prism_agent.sandboxes.history.recorder": {
+        "prism_agent.sandboxes.history.writer": {
             "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception())),
         },
         "prism_agent.sandboxes.history.tracking": {

@@ -12,15 +12,17 @@ from prism_agent.sandboxes.history import gate as gate_module
 from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_contract.errors import SandboxRestoredError
 
 
 @pytest.fixture
 def recorder() -> MagicMock:
     """The recorder of a sandbox after its first recovery."""
-    recorder = MagicMock(Recorder, log=None, run=2, next_number=1, is_abandoned=False)
-    recorder.last_copied_change = 0
-    recorder.name_call.return_value = "text"
+    recorder = MagicMock(Recorder)
+    recorder.writer = MagicMock(StepWriter, log=None, run=2, next_number=1, is_abandoned=False)
+    recorder.writer.last_copied_change = 0
+    recorder.writer.name_call.return_value = "text"
     recorder.handle = handle = MagicMock(spec=None)
     handle.spec = pb.SandboxSpec()
     handle.connections.listeners = {}
@@ -46,7 +48,8 @@ async def test_a_file_call_is_logged_if_an_earlier_step_may_get_its_changes(
         logged.extend(it.exposure for it in gate.ledger.checkpoint().running)
         return pb.FileInfo()
 
-    recorder.has_unread_files.return_value = is_unread  # another call has ended during the wait
+    # Another call has ended during the wait.
+    recorder.writer.has_unread_files.return_value = is_unread
     sandboxes = MagicMock(histories=Mock(gate=lambda _: gate, find=lambda _: recorder))
     sandboxes.open_files.return_value.__aenter__.return_value.move = move
     service = FileService(sandboxes)  # type: ignore[abstract]  # one call
@@ -84,6 +87,6 @@ def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) ->
     handle.execs.listed.return_value = [Mock(record=server, lost=False)]
     state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
     recorder = Recorder(Mock(state=state), handle)
-    recorder.listener = gate = Gate(state, recorder)
+    recorder.listener = recorder.writer.listener = gate = Gate(state, recorder)
     recorder.started(has_new_disk=False, is_resumed=True)
     assert [it.key for it in gate.ledger.checkpoint().running] == [key_of("server")]

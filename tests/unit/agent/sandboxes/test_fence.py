@@ -109,7 +109,8 @@ async def test_a_sandbox_that_runs_on_shows_no_output_without_a_lease(
     reconciler.started("a", "fake")
     fence = Fence(reconciler, Leases({}))
     state = Mock(fence=fence, journal=Mock(directory=lambda _: tmp_path))
-    gate = Gate(state, Mock(handle=handle, log=None, next_number=1, is_abandoned=False))
+    writer = Mock(log=None, next_number=1, is_abandoned=False)
+    gate = Gate(state, Mock(handle=handle, writer=writer))
     await gate.release_part(1)
 
     reconciler.lease_expired(["a"])

@@ -19,8 +19,8 @@ from prism_agent.data.workers.stopping import on_stop
 from prism_agent.sandboxes.history import appender, texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from prism_agent.sandboxes.history.hidden_values import HiddenValues
-from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.texts import Programs, RawTexts, Redactor
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_contract.names import shorten
 from tests.unit.agent.data.costs import cheap
 
@@ -80,7 +80,7 @@ async def test_a_cancelled_append_keeps_its_jobs() -> None:
         released.wait(60)
 
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(Recorder._run_to_end(Mock(_project="p"), append))  # noqa: SLF001
+        task = group.create_task(StepWriter._run_to_end(Mock(_project="p"), append))  # noqa: SLF001
         await started.wait()
         task.cancel()
         loop.call_later(0.01, released.set)

@@ -22,7 +22,7 @@ from prism_agent.data.snapshots.tree import Directory, File, Piece
 from prism_agent.data.workers.grants import Progress
 from prism_agent.sandboxes.history import disk
 from prism_agent.sandboxes.history.appender import PendingStep
-from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
@@ -65,16 +65,14 @@ async def test_a_read_of_an_ended_machine_is_repeated_after_a_delete_but_not_aft
 
 async def test_a_machine_that_does_not_boot_is_tried_once_for_all_its_steps() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk", None, None) for _ in range(3)]
-    recorder = Mock(
-        _unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock(), listener=None
-    )
-    recorder.is_restorable = False
-    recorder.is_abandoned = False
-    recorder.open_log().last_entry.return_value = None
-    recorder._run_to_end = AsyncMock()
-    recorder._disk.hold.side_effect = WrongStateError("it does not boot")
-    recorder._disk.load_after = AsyncMock(return_value=False)
-    assert await Recorder._store(recorder) == steps
+    writer = Mock(unread=steps, losses=AsyncMock(), _learn_secrets=AsyncMock(), listener=None)
+    writer.is_restorable = False
+    writer.is_abandoned = False
+    writer.open_log().last_entry.return_value = None
+    writer._run_to_end = AsyncMock()
+    writer._disk.hold.side_effect = WrongStateError("it does not boot")
+    writer._disk.load_after = AsyncMock(return_value=False)
+    assert await StepWriter._store(writer) == steps
 
 
 @needs.root
@@ -127,22 +125,20 @@ async def test_a_recovery_is_not_repeated_if_its_files_exceed_the_disk() -> None
 
 async def test_an_unread_step_of_a_sandbox_that_was_cut_off_leaves_no_gap() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk") for _ in range(2)]
-    recorder = Mock(
-        _unread=steps, _find_programs=AsyncMock(), _learn_secrets=AsyncMock(), listener=None
-    )
-    recorder.is_abandoned = True
-    recorder.open_log().last_entry.return_value = None
-    recorder._disk.hold.side_effect = WrongStateError("the sandbox was stopped")
-    assert await Recorder._store(recorder) == steps
-    assert not recorder._appender.mock_calls
+    writer = Mock(unread=steps, losses=AsyncMock(), _learn_secrets=AsyncMock(), listener=None)
+    writer.is_abandoned = True
+    writer.open_log().last_entry.return_value = None
+    writer._disk.hold.side_effect = WrongStateError("the sandbox was stopped")
+    assert await StepWriter._store(writer) == steps
+    assert not writer.appender.mock_calls
 
 
 async def test_a_step_does_not_get_lists_of_losses_from_before_its_end() -> None:
     steps = [PendingStep(history_pb2.Step(), "disk")]
-    recorder = Mock(_unread=steps[:], _learn_secrets=AsyncMock(), listener=None, _required_number=0)
+    writer = Mock(unread=steps[:], _learn_secrets=AsyncMock(), listener=None, _required_number=0)
     late = PendingStep(history_pb2.Step(number=1), "disk")
-    recorder._find_programs = AsyncMock(side_effect=lambda: recorder._unread.append(late))
-    recorder._disk = MagicMock()
-    recorder._store_with_files = AsyncMock()
-    recorder.open_log().last_entry.return_value = None
-    assert await Recorder._store(recorder) == steps
+    writer.losses.update = AsyncMock(side_effect=lambda *_: writer.unread.append(late))
+    writer._disk = MagicMock()
+    writer._store_with_files = AsyncMock()
+    writer.open_log().last_entry.return_value = None
+    assert await StepWriter._store(writer) == steps

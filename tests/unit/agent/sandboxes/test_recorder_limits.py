@@ -1,6 +1,6 @@
-"""What the recorder of a sandbox reads on the event loop, and what it trusts workers with."""
+"""What the writer of a sandbox reads on the event loop, and what it trusts workers with."""
 
-# ruff: noqa: SLF001 - a whole recorder needs a node
+# ruff: noqa: SLF001 - a whole writer needs a node
 
 import errno
 import math
@@ -20,7 +20,7 @@ from prism_agent.data.workers import allowance
 from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_agent.gate.model import CALLS_KEPT_MAX
 from prism_agent.sandboxes.history import texts
-from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_agent.secret_store import SecretStore
 
 
@@ -30,25 +30,25 @@ def test_only_a_few_steps_of_a_long_stream_are_decoded(
     log = LogWriter("log", Ed25519PrivateKey.generate(), LocalReplica(tmp_path / "log"))
     for it in range(1000):
         log.append_step("s", Entry(2 * it, HAS_FILES * (it < 9), 0, it, 0, call=it % 2 * it), b"")
-    recorder = Mock(stream=Mock(id="s"), open_log=lambda: log)
+    writer = Mock(stream=Mock(id="s"), open_log=lambda: log)
     monkeypatch.setattr(Entry, "_make", decode := Mock(wraps=Entry._make))
-    Recorder._continue_stream(recorder)
+    StepWriter._continue_stream(writer)
     calls = latest_calls(log, "s", {3, 4})
     assert log.segments_for("s", 0) == 1
     assert decode.call_count < CALLS_KEPT_MAX + 50
-    assert recorder.next_number == 1999
-    assert recorder._appender.files_number == 16
+    assert writer.next_number == 1999
+    assert writer.appender.files_number == 16
     assert [it.key for it in calls] == [3, *range(999 - 2 * CALLS_KEPT_MAX, 1000, 2)]
 
 
 async def test_a_step_confirms_no_guess_at_a_secret_for_hosts() -> None:
-    recorder = Mock()
+    writer = Mock()
     uses = [pb.SecretUse(name="key", hosts=["example.com"]), pb.SecretUse(name="plain")]
-    recorder.handle.spec = pb.SandboxSpec(secrets=uses)
-    recorder._node.secrets = secrets = SecretStore()
+    writer.handle.spec = pb.SandboxSpec(secrets=uses)
+    writer._node.secrets = secrets = SecretStore()
     secrets._values = {"key": "sk-12345678", "plain": "readable"}
-    recorder._appender.redactor = redactor = texts.Redactor()
-    await Recorder._learn_secrets(recorder)
+    writer.appender.redactor = redactor = texts.Redactor()
+    await StepWriter._learn_secrets(writer)
     assert redactor.is_complete
     assert redactor.text("readable sk-1…") == "*** sk-1…"
 

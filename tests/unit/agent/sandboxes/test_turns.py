@@ -10,10 +10,11 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.history import programs
+from prism_agent.sandboxes.history.appender import PendingStep
 from prism_agent.sandboxes.history.marks import Turns
 from prism_agent.sandboxes.history.programs import Agents, _Process, find_programs
-from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.texts import RawTexts, Redactor
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_daemon_base.programs import MORE
 
@@ -115,7 +116,7 @@ async def test_a_turn_does_not_trust_an_older_list_of_the_files_in_memory(
 ) -> None:
     monkeypatch.setattr(programs, "_list_memory_files", AsyncMock(return_value=None))
     state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
-    recorder = Recorder(Mock(state=state), _handle(Phase.READY))
-    recorder._add(history_pb2.Step(kind=history_pb2.STEP_KIND_TURN))  # noqa: SLF001
-    await recorder._find_programs()  # noqa: SLF001
-    assert recorder._appender.memory_files == [MORE]  # noqa: SLF001
+    writer = StepWriter(Mock(state=state), _handle(Phase.READY), has_head=False)
+    writer.add(PendingStep(history_pb2.Step(kind=history_pb2.STEP_KIND_TURN), "disk"))
+    await writer.losses.update(writer.appender, writer.unread)
+    assert writer.appender.memory_files == [MORE]
