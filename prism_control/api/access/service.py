@@ -21,6 +21,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
+    UnauthenticatedError,
     WrongStateError,
 )
 from prism_contract.names import generate_id, validate_name
@@ -387,6 +388,7 @@ def _create_ticket(
     Raises:
         NotFoundError: There is no such sandbox.
         PermissionDeniedError: The caller has no token.
+        UnauthenticatedError: The token was rotated during the call.
     """
     sandbox = find_exact_sandbox(machine, request.sandbox)
     expire_s = math.ceil(time.time()) + ttl_s
@@ -399,6 +401,9 @@ def _create_ticket(
             f"a ticket is signed with a token, and {me.name} has none: run `prismctl login`, "
             "or make the port public"
         )
+    # A ticket that is signed with the new digest would give the old secret lasting access.
+    if tokens.credential(token.id, token.digest) != me.credential:
+        raise UnauthenticatedError("the token was rotated: use its new secret")
     ticket = tickets.Ticket(sandbox.id, request.port, expire_s, token.id)
     expire_ms = expire_s * 1000
     if token.expire_ms:

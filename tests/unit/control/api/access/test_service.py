@@ -14,6 +14,7 @@ from prism_contract.errors import (
     NotFoundError,
     OutcomeUnknownError,
     PermissionDeniedError,
+    UnauthenticatedError,
     WrongStateError,
 )
 from prism_control.api.access.service import AccessServicer
@@ -23,9 +24,11 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.results import Result
 from prism_control.state.tokens import PutToken, TokenRow
-from prism_daemon_base import caller
+from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller, Role
 from tests.rigs.leader import CALL, Leader
+
+ANN = Caller("ann", Role.USER, "", token_id="tk-1", credential=tokens.credential("tk-1", b"1"))
 
 
 class Tokens(Leader):
@@ -201,7 +204,18 @@ async def test_concurrent_calls_do_not_exceed_the_tokens_of_a_project() -> None:
 async def test_a_ticket_expires_with_its_token() -> None:
     leader = Tokens()
     leader.create_in_state(SandboxState.PENDING, "s1")
-    caller.identity.set(Caller("ann", Role.USER, "", token_id="tk-1"))
+    caller.identity.set(ANN)
     request = pb.CreatePortTicketRequest(sandbox="s1", port=80)
     ticket = await leader.service.CreatePortTicket(request, CALL)
     assert ticket.expire_time.ToMilliseconds() == leader.machine.tokens.rows["tk-1"].expire_ms
+
+
+async def test_the_old_secret_of_a_rotated_token_gets_no_ticket_of_the_new_one() -> None:
+    leader = Tokens()
+    leader.create_in_state(SandboxState.PENDING, "s1")
+    await leader.service.RotateToken(pb.RotateTokenRequest(token="ann"), CALL)
+    # A control node has checked the caller just before it has applied the rotation.
+    caller.identity.set(ANN)
+    request = pb.CreatePortTicketRequest(sandbox="s1", port=80)
+    with pytest.raises(UnauthenticatedError, match="rotated"):
+        await leader.service.CreatePortTicket(request, CALL)
