@@ -111,6 +111,8 @@ class RegionServicer(
         #: A lock, so that only one call examines each change of the state, however many regions
         #: wait.
         self._watch_lock = asyncio.Lock()
+        #: Without it, two first joins could store the secret of one and the digest of the other.
+        self._register_lock = asyncio.Lock()
 
     async def ListRegions(
         self, request: pb.ListRegionsRequest, context: Context
@@ -192,8 +194,10 @@ class RegionServicer(
             try:
                 answer = await self._call_first(addresses, hello, metadata, authority)
             except PrismError as error:
+                # Another join may have succeeded in the meantime.
+                is_alone = len(self._api.machine().regions()) == 1
                 # If the answer was lost, the other cluster may have this region's secret already.
-                if not was_region and error.reason in _ADVICE_BY_REASON:
+                if not was_region and is_alone and error.reason in _ADVICE_BY_REASON:
                     await commit(self._api, LeaveRegions(), 50)
                 advice = _ADVICE_BY_REASON.get(error.reason) or error.message
                 # This error comes from gRPC, whose message is too technical for most users.
@@ -258,20 +262,21 @@ class RegionServicer(
             AlreadyExistsError: This cluster is already a region with another name.
         """
         cluster_id = self._cluster_id()
-        own = self._api.machine().region_of(cluster_id)
-        if own is not None and name not in ("", own.name):
-            raise AlreadyExistsError(f"it is the region {own.name} already: use this name")
-        if own is None and not name:
-            raise InvalidArgumentError("this cluster needs a name, too: add `--here NAME`")
-        if own is None:
-            command, digest = new_secret(self._api.cipher)
-            await commit(self._api, command, 500)
-            own = RegionRow(name, cluster_id, tuple(self._leader().addresses()), digest, 0)
-        rows = (*known, *self._api.machine().all_regions())
-        times_ms = [row.change_ms + 1 for row in rows if row.cluster_id == cluster_id]
-        change_ms = max(time.time_ns() // 1_000_000, *times_ms, 0)
-        own = replace(own, change_ms=change_ms, authority=own_authority())
-        await commit(self._api, PutRegions((own,)), 500)
+        async with self._register_lock:
+            own = self._api.machine().region_of(cluster_id)
+            if own is not None and name not in ("", own.name):
+                raise AlreadyExistsError(f"it is the region {own.name} already: use this name")
+            if own is None and not name:
+                raise InvalidArgumentError("this cluster needs a name, too: add `--here NAME`")
+            if own is None:
+                command, digest = new_secret(self._api.cipher)
+                await commit(self._api, command, 500)
+                own = RegionRow(name, cluster_id, tuple(self._leader().addresses()), digest, 0)
+            rows = (*known, *self._api.machine().all_regions())
+            times_ms = [row.change_ms + 1 for row in rows if row.cluster_id == cluster_id]
+            change_ms = max(time.time_ns() // 1_000_000, *times_ms, 0)
+            own = replace(own, change_ms=change_ms, authority=own_authority())
+            await commit(self._api, PutRegions((own,)), 500)
 
     async def DeleteRegion(
         self, request: pb.DeleteRegionRequest, context: Context
