@@ -171,7 +171,9 @@ class BatchHandler:
                 f"spread: must be node, or empty, not {request.spread[:40]!r}", field="spread"
             )
         first = creates[0]
-        if first.spec.private is not None or any(each.spec != first.spec for each in creates):
+        # The image may have arrived between two items. The state machine resolves it again.
+        specs = (replace(each.spec, image_object=first.spec.image_object) for each in creates)
+        if first.spec.private is not None or any(each != first.spec for each in specs):
             raise InvalidArgumentError(
                 "requests: with all_or_nothing or spread, all must have the same spec, without a "
                 "private network",

@@ -96,6 +96,16 @@ async def test_a_gang_that_no_nodes_can_run_is_deleted_as_a_whole() -> None:
     assert [result.reason for result in results] == [NO_SUITABLE_NODE] * 3
 
 
+async def test_a_gang_is_created_although_its_image_arrives_during_the_call() -> None:
+    leader = Leader()
+    item = pb.CreateSandboxRequest(spec=pb.SandboxSpec(image="x:latest"))
+    request = pb.BatchCreateSandboxesRequest(requests=[item] * 201, all_or_nothing=True)
+    asyncio.get_running_loop().call_soon(leader.save, "x:latest")
+    answer = await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    results = pb.BatchCreateSandboxesResponse.FromString(answer).results
+    assert [result.code for result in results] == [0] * 201
+
+
 async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -> None:
     def lose_leadership(items: Any) -> None:
         first = leader.commit(items)[0]
