@@ -4,7 +4,7 @@ import logging
 import tomllib
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 from msgspec import Meta, Struct
@@ -165,16 +165,25 @@ def check_url(url: str, name: str) -> str:
     Raises:
         InvalidArgumentError: The URL is not safe.
     """
+    parts = _split_url(url)
+    is_safe = parts is not None and (
+        parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(parts.hostname))
+    )
+    if not is_safe or not url.isascii() or not url.isprintable() or " " in url:
+        raise InvalidArgumentError(
+            f"{name}: {url[:200]!r} must be a valid URL that begins with https://"
+        )
+    return url
+
+
+def _split_url(url: str) -> SplitResult | None:
+    """Return the parts of a URL; None if its host or its port is invalid."""
     try:
         parts = urlsplit(url)
-        is_safe = bool(parts.hostname) and (
-            parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(parts.hostname))
-        )
+        _ = parts.port  # raises a ValueError if the port is not a number, or is too large
     except ValueError:
-        is_safe = False
-    if not is_safe or not url.isascii() or not url.isprintable() or " " in url:
-        raise InvalidArgumentError(f"{name}: {url[:200]!r} must be a URL that begins with https://")
-    return url
+        return None
+    return parts if parts.hostname else None
 
 
 def _is_loopback(host: str | None) -> bool:
@@ -182,8 +191,8 @@ def _is_loopback(host: str | None) -> bool:
 
 
 def _check_loopback_uri(url: str) -> None:
-    parts = urlsplit(url)
-    if parts.scheme != "http" or not _is_loopback(parts.hostname) or parts.query:
+    parts = _split_url(url)
+    if parts is None or parts.scheme != "http" or not _is_loopback(parts.hostname) or parts.query:
         raise InvalidArgumentError(
             "loopback-uri: must be an address of the person's own machine, such as "
             "http://localhost:18000/callback"

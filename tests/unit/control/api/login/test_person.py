@@ -100,6 +100,9 @@ def test_a_person_has_an_unmistakable_name(claims: dict[str, Any], name: str) ->
         ({"session-minutes": 1441}, "session-minutes"),
         ({"session-minutes": 0}, "session-minutes"),  # such a token would never expire
         ({"loopback-uri": "http://example.org/"}, "own machine"),
+        ({"loopback-uri": "http://localhost:180000/callback"}, "own machine"),
+        ({"loopback-uri": "http://[::1/callback"}, "own machine"),
+        ({"issuer": "https://login.example.org:realm"}, "valid URL"),
     ],
 )
 def test_mistakes_in_the_file_are_refused(change: dict[str, Any], problem: str) -> None:
