@@ -166,12 +166,12 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
     cpu_millicores = _limit(
         "cpu_millicores",
         requested,
-        max(limits.CPU_MILLICORES_DEFAULT, requested.reserved_cpu_millicores),
+        max(limits.CPU_MILLICORES_DEFAULT, _limit("reserved_cpu_millicores", requested, 0)),
     )
     memory_bytes = _limit(
         "memory_bytes",
         requested,
-        max(limits.MEMORY_BYTES_DEFAULT, requested.reserved_memory_bytes),
+        max(limits.MEMORY_BYTES_DEFAULT, _limit("reserved_memory_bytes", requested, 0)),
     )
     return Spec(
         image=image,
@@ -331,7 +331,6 @@ def with_repeats(spec: Spec) -> Spec:
     return replace(spec, for_agent=proto.SerializeToString(deterministic=True))
 
 
-@functools.lru_cache(maxsize=_SPECS_MAX)
 @functools.lru_cache(maxsize=_SPECS_MAX)
 def with_parent(spec: Spec, sandbox_id: str, step: int) -> Spec:
     """Return a spec with this parent, unless the spec has a parent or the new one is invalid."""

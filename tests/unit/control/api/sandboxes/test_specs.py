@@ -58,6 +58,8 @@ def volumes(*texts: str) -> Spec:
         (Spec(on_node_loss=9), "spec.on_node_loss"),  # type: ignore[arg-type]
         (Spec(default_on_node_loss=9), "spec.default_on_node_loss"),  # type: ignore[arg-type]
         (limit(cpu_millicores=-1), "spec.limits.cpu_millicores"),
+        (limit(reserved_cpu_millicores=2**62), "spec.limits.reserved_cpu_millicores"),
+        (limit(reserved_memory_bytes=2**62), "spec.limits.reserved_memory_bytes"),
         (limit(memory_bytes=2**63 - 1), "spec.limits.memory_bytes"),
         (limit(disk_bytes=limits.DISK_BYTES_MIN - 1), "spec.limits.disk_bytes"),
         (limit(processes_max=1), "spec.limits.processes_max"),
