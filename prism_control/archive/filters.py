@@ -17,6 +17,8 @@ from prism_contract.numerals import parse_decimal
 
 #: Characters of a filter. A longer text is refused before it is parsed.
 _LENGTH_MAX: Final = 20_000
+#: Longer than any field with a valid key. `_TOKEN` needs quadratic time for a key with open quotes.
+_FIELD_LENGTH_MAX: Final = 500
 #: Each comparison becomes an SQL condition, so this keeps a query cheap to plan.
 _COMPARISONS_MAX: Final = 50
 #: Levels of nesting. This bounds the recursion of the parser.
@@ -69,6 +71,8 @@ class Parameters(dict[str, object]):
 
 def parse_field(name: str, parameters: Parameters, argument: str) -> Field:
     """Return a field. `argument` is the field of the request that names it."""
+    if len(name) > _FIELD_LENGTH_MAX:
+        raise _invalid(argument, f"{shorten(name)} is longer than any field")
     column, _, key = name.partition(".")
     if key and column in _MAPS:
         return Field(f"{column}[{parameters.add(key)}]", _MAPS[column])

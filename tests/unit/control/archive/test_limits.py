@@ -227,3 +227,16 @@ async def test_an_expired_part_outlasts_a_short_outage_so_that_its_steps_are_fre
 def test_a_filter_with_an_invalid_number_is_refused(text: str, hint: str) -> None:
     with pytest.raises(InvalidArgumentError, match=hint):
         filters.parse_filter(text, filters.Parameters())
+
+
+@pytest.mark.parametrize("method", ["page", "summarize"])
+def test_a_long_key_with_many_quotes_is_refused(tmp_path: Path, method: Any) -> None:
+    """As a filter, such a key would take quadratic time, and the worker could not interrupt it."""
+    field = "metadata." + '\\"' * 20_000
+    request = {
+        "page": pb.ListHistoriesRequest(page_size=1, order_by=field),
+        "summarize": pb.SummarizeHistoriesRequest(group_by=field),
+    }[method]
+    with (database := Database(tmp_path / "index")).connection:
+        query = Query(method, request.SerializeToString(), "", NOW_MS, ())
+        assert "longer than any field" in answer(database, query).error
