@@ -14,6 +14,7 @@ from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_contract.errors import NodeUnreachableError, NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, without_owner
+from prism_contract.limits import AMOUNT_MAX
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer
 from prism_control.calls.agent_answers import WrongAnswerError
@@ -133,6 +134,8 @@ async def _find_image(api: ApiContext, request: pb.FindImageRequest, node: NodeR
     image = await call_agent(agent.FindImage(request, **call_options(AGENT_TIMEOUT_S)), node.name)
     if digest_of(image) != request.digest:
         raise WrongAnswerError(f"node {node.name} has another image")
+    if sum(image.layer_sizes) > AMOUNT_MAX:
+        raise WrongAnswerError(f"node {node.name} has sent an impossible size of an image")
     return without_leader_fields(image), node
 
 

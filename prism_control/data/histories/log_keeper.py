@@ -429,7 +429,7 @@ class LogKeeper:
                     kind=Kind.BASE,
                     id=pulled.digest,
                     content_digest=image.content_digest,
-                    size_bytes=min(sum(image.layer_sizes), 2**60),
+                    size_bytes=sum(image.layer_sizes),
                     create_ms=time.time_ns() // 1_000_000,
                     node_id=node.id,
                     is_named=False,

@@ -28,7 +28,7 @@ from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.data import records
 from prism_control.data.copies.regions import PROJECT_ID
-from prism_control.data.copies.sources import digest_of
+from prism_control.data.copies.sources import digest_of, find_by_digest
 from prism_control.data.images import pulls
 from prism_control.data.images.removal import RemovalHandler
 from prism_control.state import commands as c
@@ -507,3 +507,12 @@ async def test_a_pull_does_not_wait_for_a_lost_node_that_had_the_image(leader: L
     with pytest.raises(NotFoundError):
         await first_pulls.find(machine, machine.find_node("n2"), "app:1", DIGEST)
     find_image.assert_not_called()
+
+
+async def test_a_node_cannot_give_an_image_an_impossible_size_with_many_layers(
+    leader: Leader,
+) -> None:
+    huge = pb.FindImageResponse(config=IMAGE.config, layer_sizes=[2**55] * 255)
+    leader.agents["FindImage"] = lambda address, _request: huge if address == "n1" else IMAGE
+    found = await find_by_digest(leader.api, "a.1", DIGEST, leader.machine.nodes())
+    assert [node.id for _, node in found] == ["n2"]
