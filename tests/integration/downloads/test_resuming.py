@@ -9,6 +9,7 @@ import pytest
 
 from prism_client import AsyncSandbox, SandboxRestoredError
 from tests import needs
+from tests.integration.replication import replicated
 from tests.rigs.downloads import HOST, STATUS, URL, curl, run, run_world
 from tests.rigs.fakes.internet import PRIVATE
 from tests.rigs.waiting import until
@@ -96,6 +97,8 @@ async def test_only_an_agent_that_has_lost_nothing_else_may_resume(
         sandboxes = {name: await create(**it[0]) for name, it in cases.items()}
         in_tool = await create()
         await world.add_node("two", "namespaces", _ALLOWED)
+        for each in (*sandboxes.values(), in_tool):  # until then, a turn waits for no second copy
+            await replicated(world.prism, each)
         errors = {
             name: tasks.create_task(lose(sandboxes[name], *actions, f"/made/wait-{name}"))
             for name, (_, actions, _) in cases.items()
