@@ -242,6 +242,14 @@ class NodeGroups:
         """Start and stop machines once, and return why one cannot start."""
         existing = await self._providers.existing(group)
         machine = self._machine()
+        if not is_removed and any(
+            each.name == group.name
+            and (each.provider, each.options) != (group.provider, group.options)
+            for each in machine.node_groups()
+        ):
+            # The group has changed during the call. If a machine started at the old location, the
+            # provider would never list or stop it.
+            return None
         rows = {row.name: row for row in machine.instances() if row.group == group.name}
         # If the group was removed, these machines belong to a new group with the same name.
         foreign = set(rows) if is_removed else set()

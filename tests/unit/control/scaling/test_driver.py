@@ -197,3 +197,26 @@ async def test_a_reclaim_is_noticed_while_starts_fail(monkeypatch: pytest.Monkey
         await noticed.wait()
         running.cancel()
     providers.start.assert_awaited_once()
+
+
+async def test_a_group_that_moves_during_a_list_starts_no_machine_at_its_old_location() -> None:
+    state = Driver()
+    state.run(PutNodeGroup(NodeGroupRow("cpu", "test", 5, options=(("zone", "a"),)), is_new=True))
+    moved = NodeGroupRow("cpu", "test", 5, nodes_min=1, options=(("zone", "b"),))
+    started = asyncio.Event()
+
+    def existing(_: NodeGroupRow) -> ExistingMachines:
+        wanted = ChangeInstances((InstanceChange(NAME, "cpu", InstanceState.WANTED),))
+        state.run(PutNodeGroup(moved, is_new=False), wanted)
+        return ExistingMachines(frozenset(), frozenset(), frozenset(), "")
+
+    providers = AsyncMock(cost_max=0)
+    providers.existing.side_effect = existing
+    providers.start.side_effect = lambda *_: started.set()
+    submit = AsyncMock(side_effect=lambda command, _: state.run_one(command))
+    groups = NodeGroups(lambda: state.machine, tuple, submit, lambda: state.now_ms, providers)
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(groups.run())
+        await started.wait()
+        running.cancel()
+    assert providers.start.await_args.args[0].options == moved.options
