@@ -1,6 +1,7 @@
 """Gives the API services access to the replicated state, the leader and the agents."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,6 +15,7 @@ from prism_contract.names import shorten
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
+from prism_control.batching.clock import ClusterClock
 from prism_control.calls.forward import Context, Forwarder, time_left_s
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.encoding.secret_cipher import SecretCipher
@@ -64,6 +66,7 @@ class ApiContext:
         region: Returns the name of this region; empty if this cluster is not a region.
         leader_term: Returns the term in which this member leads; 0 if it does not lead.
         admission: Admission control, which makes creates wait when there are too many.
+        clock: The time of the cluster. Only the leader knows the clocks of all members.
         copies_wanted: How many nodes should have a new snapshot or saved image.
         memory: The leader's in-memory state about images and snapshots.
         waiting_calls: Limits the calls that wait until their sandbox runs.
@@ -84,6 +87,7 @@ class ApiContext:
     region: Callable[[], str] = str
     leader_term: Callable[[], int] = int
     admission: AdmissionControl = field(default_factory=AdmissionControl)
+    clock: ClusterClock = field(default_factory=ClusterClock)
     copies_wanted: int = 2
     memory: LeaderMemory = field(default_factory=LeaderMemory)
     waiting_calls: CallLimiter = field(
@@ -95,6 +99,14 @@ class ApiContext:
     def channel_to(self, node: NodeRow) -> grpc.aio.Channel:
         """Return the channel to a node's agent."""
         return self.agents.get(node.address, node.name if node.is_certified else "")
+
+    def expiry_time_ms(self) -> int:
+        """Return the time up to which saved data has expired, in milliseconds since 1970.
+
+        A deletion is final, and an expiry can come from the clock of this member or from the clock
+        of the cluster. So both clocks must have passed it.
+        """
+        return min(time.time_ns() // 1_000_000, self.clock.now_ms())
 
 
 async def latest_machine(api: ApiContext, context: Context) -> Machine:

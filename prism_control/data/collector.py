@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -116,7 +115,7 @@ class Collector:
         while True:
             await asyncio.sleep(_NAMES_S)
             machine = self._api.machine()
-            now_ms = time.time_ns() // 1_000_000
+            now_ms = self._api.expiry_time_ms()
             memory = self._api.memory
             memory.renewed_steps = {
                 key: end_ms for key, end_ms in memory.renewed_steps.items() if end_ms > now_ms

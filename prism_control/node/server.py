@@ -416,6 +416,7 @@ class ControlNode:
             region=self._region,
             leader_term=self._leader_term,
             admission=self._admission,
+            clock=batcher.clock,
             copies_wanted=self._settings.copies,
         )
         joining = JoinServicer(context, security.signer, authority.confirmed, self._cluster_id)

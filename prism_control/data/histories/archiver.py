@@ -5,7 +5,6 @@ See docs/adr/0230. Each commit checks its own conditions, so a job may be late o
 
 import asyncio
 import logging
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
@@ -98,7 +97,7 @@ class Archiver:
                     self._start("archive", owner, owner, partial(self._archive, owner))
                 if loop.time() >= cleanup_at_s:
                     cleanup_at_s = loop.time() + min(_CLEANUP_INTERVAL_S, self._delays.cleanup_s)
-                    self._clean_up(time.time_ns() // 1_000_000)
+                    self._clean_up(self._api.expiry_time_ms())
                 await asyncio.sleep(_INTERVAL_S)
 
     def _start(self, kind: str, key: str, owner: str, job: Callable[[], Awaitable[object]]) -> None:
@@ -163,7 +162,7 @@ class Archiver:
         """Return the episodes whose steps are known, or have been unreachable for too long."""
         found = await readers.summarize(self._api, streams_of(rows), with_paths=True)
         machine = self._api.machine()
-        old_ms = time.time_ns() // 1_000_000 - self._cleanup_ms
+        old_ms = self._api.expiry_time_ms() - self._cleanup_ms
         again_s = asyncio.get_running_loop().time() + self._delays.cleanup_s / 60
         ready = []
         for row in rows:
@@ -247,7 +246,7 @@ class Archiver:
             self._failed_reads[part.id] = self._failed_reads.get(part.id, 0) + 1
             raise
         self._failed_reads.pop(part.id, None)
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = self._api.expiry_time_ms()
         expired = [it for it in remaining if it.row.expire_ms <= now_ms]
         for start in range(0, len(expired) or 1, _ITEMS_MAX):
             items = tuple(expired[start : start + _ITEMS_MAX])

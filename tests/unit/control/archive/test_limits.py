@@ -200,6 +200,20 @@ async def test_unreadable_parts_do_not_keep_later_ones_from_expiring(
     assert ("expire", "log-1") in [it.args[:2] for it in begin.call_args_list]
 
 
+async def test_a_leader_whose_clock_is_ahead_cleans_up_by_the_time_of_the_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leader = Leader()
+    cluster_ms = int(time.time() * 1000) - 86_400_000
+    for member_id in (2, 3):
+        leader.api.clock.record(member_id, cluster_ms)
+    own = archiver.Archiver(leader.api, tuple, archiver.ArchiveDelays(0, 1))
+    monkeypatch.setattr(own, "_clean_up", clean_up := Mock(side_effect=asyncio.CancelledError))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(own.run())
+    assert clean_up.call_args.args[0] < cluster_ms + 3_600_000
+
+
 async def test_an_expired_part_outlasts_a_short_outage_so_that_its_steps_are_freed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -71,6 +71,17 @@ async def test_a_name_ends_with_its_ttl_or_when_no_node_has_a_cache(leader: Lead
     assert list(leader.machine.catalogue.rows.values()) == kept
 
 
+async def test_a_leader_whose_clock_is_ahead_removes_no_name_early(leader: Leader) -> None:
+    cluster_ms = int(time.time() * 1000) - 86_400_000
+    for member_id in (2, 3):
+        leader.api.clock.record(member_id, cluster_ms)
+    ended = leader.save("snapshot://expired", "n1", expire_ms=cluster_ms - 1000)
+    kept = leader.save("snapshot://later", "n1", expire_ms=cluster_ms + 3_600_000)
+    leader.agents["DeleteSnapshot"] = lambda *_: None
+    await until(lambda: ended.reference not in leader.machine.catalogue.rows)
+    assert kept.reference in leader.machine.catalogue.rows
+
+
 async def test_a_folder_is_forgotten_only_after_a_node_has_removed_it(leader: Leader) -> None:
     answers = [WrongStateError("the store is slow"), agent_pb2.RemoveFolderResponse()]
     leader.agents["RemoveFolder"] = remove = Mock(side_effect=answers)
