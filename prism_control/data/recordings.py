@@ -88,12 +88,15 @@ def heads(versions: Sequence[SavedRow]) -> list[SavedRow]:
 
 def usable_heads(machine: Machine, versions: list[SavedRow]) -> list[SavedRow]:
     """Return the heads among the versions that were not lost with their nodes."""
+    catalogue = machine.catalogue
 
     def is_available(row: SavedRow) -> bool:
-        # For a moment after the commit, no node has reported the version.
-        nodes = map(machine.node, machine.catalogue.holders(row) or [row.node_id])
+        # A report comes a moment after the commit, and a full inventory can omit the version.
+        may_be_unreported = row.reference in catalogue.awaited or catalogue.unlisted(row.node_id)
+        is_on_maker = may_be_unreported or row.reference in catalogue.reported(row.node_id)
+        nodes = map(machine.node, catalogue.holders(row) or ([row.node_id] if is_on_maker else []))
         is_on_node = any(node is not None and node.state is not NodeState.LOST for node in nodes)
-        return is_on_node or bool(machine.catalogue.store_of(row))
+        return is_on_node or bool(catalogue.store_of(row))
 
     return heads([row for row in versions if is_available(row)])
 

@@ -10,6 +10,7 @@ import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
+from prism_contract.downloads import version_name
 from prism_contract.errors import (
     AlreadyExistsError,
     CopyInProgressError,
@@ -31,6 +32,7 @@ from prism_control.data.copies.regions import PROJECT_ID
 from prism_control.data.copies.sources import digest_of, find_by_digest
 from prism_control.data.images import pulls
 from prism_control.data.images.removal import RemovalHandler
+from prism_control.data.recordings import usable_heads
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
 from prism_control.state.model import ObservedState, SandboxState
@@ -516,3 +518,16 @@ async def test_a_node_cannot_give_an_image_an_impossible_size_with_many_layers(
     leader.agents["FindImage"] = lambda address, _request: huge if address == "n1" else IMAGE
     found = await find_by_digest(leader.api, "a.1", DIGEST, leader.machine.nodes())
     assert [node.id for _, node in found] == ["n2"]
+
+
+def test_a_version_of_a_recording_without_replicas_is_lost_although_its_maker_lives(
+    leader: Leader,
+) -> None:
+    first = leader.save(version_name("x", 1), "n1", kind=Kind.RECORDING)
+    second = leader.save(
+        version_name("x", 2), kind=Kind.RECORDING, node_id="n2", replaces=(first.reference,)
+    )
+    assert usable_heads(leader.machine, [first, second]) == [second]
+    leader.hold("n2", second.reference)
+    leader.run(register("n2"))  # with an empty inventory
+    assert usable_heads(leader.machine, [first, second]) == [first]
