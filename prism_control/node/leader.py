@@ -250,7 +250,9 @@ class LeaderDuties:
                 continue
             self._driver.announce_commits()
             row = event.row
-            if event.previous_state not in (ready, SandboxState.LOST) and row.is_first_start:
+            # After a resume, the difference would be the age of the sandbox.
+            was_ready = event.previous is not None and event.previous.ready_ms > 0
+            if row.is_first_start and not (was_ready or event.previous_state is SandboxState.LOST):
                 self._metrics.ready_seconds.observe((row.ready_ms - row.create_ms) / 1000)
 
     # ── Regular checks ───────────────────────────────────────────────────────────────────────

@@ -12,7 +12,7 @@ from prism_control.metrics import LeaderMetrics
 from prism_control.node import leader
 from prism_control.scaling.provider import Providers
 from prism_control.state import commands as c
-from prism_control.state.model import SandboxState
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.results import Result
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
@@ -58,3 +58,17 @@ async def test_the_leader_survives_a_preemption_that_is_refused(
         await until(lambda: bool(refused))
         leading.cancel()
     assert refused == ["winner"]
+
+
+def test_a_resume_does_not_count_as_the_start_of_a_new_sandbox() -> None:
+    state = Driver()
+    registry = CollectorRegistry()
+    duties = Mock(_metrics=LeaderMetrics(registry))
+    state.create_in_state(SandboxState.READY)
+    leader.LeaderDuties._record_starts(duties, state.events)  # noqa: SLF001
+    state.run(c.PauseSandbox("", b"", "s1"))
+    state.report(ObservedState.PAUSED)
+    state.run(c.ResumeSandbox("", b"", "s1"), after_ms=3_600_000)
+    state.report(ObservedState.READY)
+    leader.LeaderDuties._record_starts(duties, state.events)  # noqa: SLF001
+    assert registry.get_sample_value("prism_sandbox_ready_seconds_count") == 1
