@@ -157,19 +157,20 @@ class PrivateNetworks:
             else []
         )
         first = int(self._uniform() * len(views)) if len(views) > _NODES_MAX else 0
-        whole = shape if self.is_bound(shape) else network_total_shape(shape)
         for view in (views[first:] + views[:first])[:_NODES_MAX]:
             others = [
                 each
                 for each in self._reserving_by_node[view.row.id]
                 if each.project != shape.project
             ]
-            if view.fits(whole) or not self._fits(view, whole, *others):
+            if self._fits(view, shape) or not self._fits(view, shape, *others):
                 continue
             due = [each for each in others if self._must_release(each, shape.project, now_ms)]
             for network in reversed(due):
                 # The newest network releases its room first.
-                if not view.fits(whole) and self._must_release(network, shape.project, now_ms):
+                if self._fits(view, shape):
+                    break
+                if self._must_release(network, shape.project, now_ms):
                     network.has_released_reservation = True
                     self._reserve(network, NO_RESOURCES)
             if due:
@@ -197,7 +198,7 @@ class PrivateNetworks:
         network = self._network(shape)
         if network is not None:
             bound = [view for view in suitable if view.row.id == network.node_id]
-            return bound[0] if bound and self._fits(bound[0], shape, network) else None
+            return bound[0] if bound and self._fits(bound[0], shape) else None
         whole = network_total_shape(shape)
         for views in (with_image, suitable):
             with_slots = [view for view in views if view.slots_free >= _slots(shape)]
@@ -231,11 +232,19 @@ class PrivateNetworks:
     def _network(self, shape: Shape) -> _Network | None:
         return None if shape.private is None else self._networks.get(shape.private.name)
 
-    def _fits(self, view: NodeView, shape: Shape, *networks: _Network) -> bool:
-        """Whether a shape fits on a node if it may use the room that some networks keep there."""
+    def _fits(self, view: NodeView, shape: Shape, *others: _Network) -> bool:
+        """Whether a shape fits on a node with the room that its own network and `others` keep.
+
+        The first sandbox of a network fits only if all members do.
+        """
+        own = self._network(shape)
+        networks = others if own is None else (own, *others)
         for network in networks:
             view.allocate(network.kept, -1)
-        fits = view.fits(shape)
+        if own is None:
+            fits = view.fits(network_total_shape(shape)) and view.slots_free >= _slots(shape)
+        else:
+            fits = view.fits(shape)
         for network in networks:
             view.allocate(network.kept, 1)
         return fits

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.nodes import PRIVATE_NETWORKS_LABEL
+from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import PrivateNetwork, ResourceAmounts
 from tests.rigs.state_builders import MIB, create, register
-from tests.unit.control.scheduler.harness import Leader
+from tests.unit.control.scheduler.harness import Leader, seconds_until_placed
 
 LABELS = ((PRIVATE_NETWORKS_LABEL, ""),)
 
@@ -78,3 +81,25 @@ def test_a_network_follows_its_sandboxes_to_another_node():
     leader.run(nodes(2)[1], BeginMove(move), FinishMove(move.id), member("cache"))
     assert leader.placed() == {"cache": "n1"}
     leader.check()
+
+
+def test_a_network_gets_the_slots_that_another_project_has_kept_for_too_long():
+    leader = Leader()
+    leader.run(*nodes(1), CreateProject("other", "other", NO_QUOTA, 1))
+    leader.run(replace(member("a1", "other/a", sandboxes=3), project="other"))
+    assert set(leader.placed()) == {"a1"}
+    leader.run(member("b1", "b", sandboxes=2))
+    assert seconds_until_placed(leader, "b1") < 180
+
+
+def test_a_member_gets_the_room_of_its_own_network_together_with_that_of_another_project():
+    def sized(key: str, network: str, cpu: int, total: int, project: str = "") -> c.CreateSandbox:
+        private = PrivateNetwork(network, (key,), ResourceAmounts(total))
+        return create(key, private=private, cpu_millicores=cpu, project=project)
+
+    leader = Leader()
+    leader.run(*nodes(1), CreateProject("other", "other", NO_QUOTA, 1))
+    leader.run(sized("a1", "other/a", 1000, 5000, "other"), sized("b1", "b", 1000, 5000))
+    assert set(leader.placed()) == {"a1", "b1"}
+    leader.run(sized("b2", "b", 6000, 5000))
+    assert seconds_until_placed(leader, "b2") < 180
