@@ -278,13 +278,12 @@ class MovePlanner:
         new_id: Callable[[], str],
     ) -> Iterator[MoveRow]:
         """Yield moves of queued saved sandboxes to nodes with free capacity."""
-        queued = filter(_is_saved_and_queued, cluster.machine.in_state(SandboxState.QUEUED))
+        queued = filter(_can_move_to_free_node, cluster.machine.in_state(SandboxState.QUEUED))
         for row in heapq.nsmallest(_WAITING_MAX, queued, key=queue_entry):
             bundle = Bundle((row,), ())
             source = cluster.machine.find_node(row.node_id)
-            is_tied = row.spec.volumes or row.spec.private or (row.displaced_by and gang_of(row))
             is_busy = bundle.names in under_way or busy[source.id] >= _NODE_MOVES_MAX
-            if is_tied or is_busy or source.state is not NodeState.READY:
+            if is_busy or source.state is not NodeState.READY:
                 continue
             if cluster.can_start_on_own_node(row):
                 continue
@@ -349,6 +348,11 @@ class MovePlanner:
 
 def _is_saved_and_queued(row: SandboxRow) -> bool:
     return row.state is SandboxState.QUEUED and row.saved is not None
+
+
+def _can_move_to_free_node(row: SandboxRow) -> bool:
+    is_tied = row.spec.volumes or row.spec.private or (row.displaced_by and gang_of(row))
+    return _is_saved_and_queued(row) and not is_tied
 
 
 def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str | None:

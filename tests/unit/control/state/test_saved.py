@@ -44,7 +44,13 @@ from prism_control.state.objects import (
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
-from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
+from prism_control.state.specs import (
+    NO_RESOURCES,
+    OnNodeLoss,
+    OnPreemption,
+    PrivateNetwork,
+    ResourceAmounts,
+)
 from prism_daemon_base.capabilities import Capability
 from tests.rigs.leader import Leader
 from tests.rigs.state_builders import (
@@ -229,6 +235,23 @@ def test_node_groups_learn_that_a_saved_sandbox_needs_a_node() -> None:
     assert shape.memory_format == "k"
     assert count == 1
     assert NODE_LABEL not in dict(shape.node_selector)
+
+
+def test_saved_sandboxes_that_cannot_move_do_not_hold_up_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.scheduler.moves._WAITING_MAX", 1)
+    driver = running(private=PrivateNetwork("shop"))
+    driver.run(PAUSE)
+    tell(driver, O.SAVED)
+    driver.create_in_state(S.READY, "other")
+    driver.run(RESUME)
+    tell(driver, O.READY, sandbox_id="other")
+    driver.run(replace(PAUSE, sandbox="other"))
+    tell(driver, O.SAVED, sandbox_id="other")
+    driver.create_in_state(S.READY, "third")
+    driver.run(replace(RESUME, sandbox="other"))
+    assert [each.sandbox_ids for each in move(driver)] == [("other",)]
 
 
 @pytest.mark.parametrize("policy", [OnPreemption.KEEP, OnPreemption.REQUEUE])
