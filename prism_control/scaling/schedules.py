@@ -72,7 +72,7 @@ def parse_schedule(text: str) -> Schedule:
     zone = match["zone"] or "UTC"
     try:
         zone_info = ZoneInfo(zone)
-    except (ValueError, OSError, KeyError):
+    except (ValueError, OSError, KeyError, TypeError):  # TypeError: a module of `tzdata`
         raise InvalidArgumentError(
             f"schedules: there is no time zone {zone!r}", field="schedules"
         ) from None

@@ -47,7 +47,7 @@ def test_a_time_zone_includes_its_summer_time_and_an_unknown_one_is_ignored():
 
 
 @pytest.mark.parametrize(
-    "time", ["8-25", "8:70-9", "8-8", "8-9 Europe/Rome/../Paris", "8-9 Europe"]
+    "time", ["8-25", "8:70-9", "8-8", "8-9 Europe/Rome/../Paris", "8-9 Europe", "8-9 US/__init__/x"]
 )
 def test_a_wrong_schedule_is_refused(time):
     with pytest.raises(InvalidArgumentError, match=r"^schedules: "):
