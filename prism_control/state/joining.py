@@ -183,7 +183,7 @@ class JoinTable:
             text = "the join token is not valid any more: get another one with `prismctl invite`"
             return Refused(RefusalKind.WRONG_STATE, text, "token")
         known = self.admissions.get(new.name)
-        if known is not None and known.id == new.id:
+        if known is not None and known.id == new.id and not 0 < known.register_ms <= now_ms:
             return Applied()
         # A certificate of an earlier authority is no longer valid, so its node may get a new one.
         is_outdated = known is not None and known.authority != new.authority

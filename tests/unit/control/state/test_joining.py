@@ -156,3 +156,10 @@ def test_a_removed_name_stays_locked_if_its_next_agent_never_registers(is_revoke
     assert not any(driver.machine.admits("w", key) for key in ("", "first", "second"))
     join(driver, "third", b"t2")
     assert driver.machine.admits("w", "third")
+
+
+def test_an_agent_that_repeats_its_join_after_the_deadline_can_register() -> None:
+    driver = Driver()
+    join(driver, "first", b"t1")
+    driver.run(AdmitAgent(Admission("w", "first", b"t1")), after_ms=REGISTRATION_TIMEOUT_MS)
+    assert driver.machine.admits("w", "first")
