@@ -32,7 +32,7 @@ from prism_control.state.nodes import NodeRow, ReportedObject
 from prism_control.state.objects import Lease, NodeReport, SavedRow, Series
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
-from prism_control.state.results import Created, RequestRow
+from prism_control.state.results import Created, Ok, RequestRow
 from prism_control.state.secrets import RegistryLogin, SecretRow
 from prism_control.state.specs import Spec
 from prism_control.state.stored import Folder, StoredCopy
@@ -216,9 +216,13 @@ def _assemble(frames: Iterator[tuple[int, bytes]]) -> SnapshotView:
         )
     rows: dict[str, list[Any]] = {field: [] for field, _ in _ROWS.values()}
     by_id: dict[str, SandboxRow] = {}
+    specs: dict[Spec, Spec] = {}
     for kind, body in frames:
         if kind in _ROWS:
-            rows[_ROWS[kind][0]] += _rows[kind].decode(body)
+            decoded = _rows[kind].decode(body)
+            # Share specs in each frame, because all copies of a large spec may not fit in memory.
+            _share_specs(decoded, specs)
+            rows[_ROWS[kind][0]] += decoded
         elif kind == _EXPLANATION:
             by_id = by_id or {row.id: row for row in rows["sandboxes"]}
             _restore_explanations(_explained.decode(body), by_id)
@@ -231,7 +235,7 @@ def _assemble(frames: Iterator[tuple[int, bytes]]) -> SnapshotView:
     counts = (len(rows["sandboxes"]), len(rows["nodes"]), len(rows["requests"]))
     if counts != (header.sandboxes, header.nodes, header.requests):
         raise SnapshotError("the number of rows in the snapshot does not match its header")
-    _share_equal_values(rows["sandboxes"], rows["requests"])
+    _share_names(rows["sandboxes"], rows["requests"])
     return SnapshotView(
         index=header.index,
         revision=header.revision,
@@ -261,17 +265,22 @@ def _restore_explanations(explained: _Explained, by_id: dict[str, SandboxRow]) -
         force_setattr(row, "placement", explained.refusals)
 
 
-def _share_equal_values(sandboxes: list[SandboxRow], requests: list[RequestRow]) -> None:
-    """Share equal specs between rows, and the strings of a sandbox with the answers about it."""
-    specs: dict[Spec, Spec] = {}
-    by_id: dict[str, SandboxRow] = {}
-    for row in sandboxes:
-        force_setattr(row, "spec", specs.setdefault(row.spec, row.spec))
-        by_id[row.id] = row
+def _share_specs(rows: Iterable[Struct], specs: dict[Spec, Spec]) -> None:
+    """Share equal specs between sandboxes and stored answers."""
+    for row in rows:
+        holder = row.answer if isinstance(row, RequestRow) else row
+        if isinstance(holder, Ok):
+            holder = holder.sandbox
+        if isinstance(holder, (SandboxRow, Created)):
+            force_setattr(holder, "spec", specs.setdefault(holder.spec, holder.spec))
+
+
+def _share_names(sandboxes: list[SandboxRow], requests: list[RequestRow]) -> None:
+    """Share the id and the name of a sandbox with the answer to its create."""
+    by_id = {row.id: row for row in sandboxes}
     for request in requests:
         answer = request.answer
         if isinstance(answer, Created):
-            force_setattr(answer, "spec", specs.setdefault(answer.spec, answer.spec))
             known = by_id.get(answer.sandbox_id)
             if known is not None:
                 force_setattr(answer, "sandbox_id", known.id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import tracemalloc
 
 import msgspec
 import pytest
@@ -49,6 +50,22 @@ def test_a_large_state_is_written_in_small_chunks():
     driver.run(*(create(f"s{k}", for_agent=with_env(50_000)) for k in range(50)))
     assert max(map(len, chunks_of(driver))) < 400_000
     assert Machine.from_snapshot(chunks_of(driver)).sandbox_count == 50
+
+
+def test_answers_with_one_large_spec_do_not_fill_the_memory_of_a_member_that_loads_them():
+    driver = Driver()
+    driver.run(register(), create(for_agent=with_env(60_000)))
+    driver.place()
+    driver.run(*(c.StopSandbox(f"stop{k}", b"s", "s1") for k in range(300)))
+    chunks = chunks_of(driver)
+    tracemalloc.start()
+    try:
+        restored = Machine.from_snapshot(chunks)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 4 * MIB
+    assert restored.snapshot_view() == driver.machine.snapshot_view()
 
 
 def test_equal_explanations_are_written_once():
