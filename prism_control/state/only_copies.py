@@ -127,9 +127,9 @@ class OnlyCopies:
 
 
 def has_last_log(tables: Tables, node: NodeRow) -> bool:
-    """Return whether a LOST node has a log of which no replica can be reached."""
+    """Return whether a LOST node has a log of which no replica that is in sync can be reached."""
     alive = {key for key, each in tables.nodes.items() if each.state is not NodeState.LOST}
-    logs = (it for it in tables.histories.logs.held_by(node.id) if it.is_in_use)
+    logs = (it.in_sync for it in tables.histories.logs.held_by(node.id) if it.is_in_use)
     return any(not log.store and alive.isdisjoint(log.holders) for log in logs)
 
 

@@ -84,6 +84,14 @@ def test_nothing_changes_while_all_replicas_are_lost(state: Driver) -> None:
     assert state.run_one(c.RemoveNode("n2")).kind is RefusalKind.WRONG_STATE
 
 
+def test_an_old_lost_node_is_kept_while_the_other_replica_is_behind(state: Driver) -> None:
+    state.run(c.LoseNode("n2", "i1", 0), c.LoseNode("n3", "i1", 0))
+    assert plan(state, (), None, True).behind == ("n2",)
+    state.run(c.LoseNode("n1", "i1", 0), register("n2"))
+    state.run(register("n4"), after_ms=48 * 3600_000)
+    assert state.machine.node("n1") is not None
+
+
 def test_a_node_stays_until_its_replica_has_the_last_step(state: Driver) -> None:
     def only_copies() -> list[str]:
         return state.machine.only_copies().on(state.machine.find_node("n1"))
