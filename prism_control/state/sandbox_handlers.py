@@ -408,12 +408,16 @@ def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:
 def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Refused]:
     """Add PENDING sandboxes: all, or none. If one is refused, only that refusal is returned."""
     rows: list[SandboxRow] = []
+    volume_count = len(tables.volumes)
     for each in creates:
         result = create(tables, each)
         if isinstance(result, Refused):
             message = "another sandbox of its gang could not be created"
             for row in rows:
                 remove(tables, row, 0, "GANG_REFUSED", message)
+            # The volumes that these sandboxes have created are the newest ones.
+            for volume in list(tables.volumes.values())[volume_count:]:
+                tables.drop_volume(volume)
             return [result]
         rows.append(result.sandbox)
     return [Ok(row) for row in rows]

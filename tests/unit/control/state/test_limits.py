@@ -7,7 +7,7 @@ import pytest
 from prism_contract.errors import CompactedError
 from prism_control.state import commands as c
 from prism_control.state import events, project_handlers, requests, tables, volume_handlers
-from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.projects import NO_QUOTA, CreateProject, Quota
 from prism_control.state.results import Applied, Ok, RefusalKind
 from prism_control.state.specs import Egress, EgressRow, VolumeMount
 from prism_control.state.volumes import CreateVolume
@@ -111,3 +111,15 @@ def test_large_sandboxes_that_are_gone_do_not_stay_in_memory(driver, monkeypatch
     assert len(driver.machine.changes_since(driver.machine.revision - 20)) == 20
     with pytest.raises(CompactedError):
         driver.machine.changes_since(first)
+
+
+def test_a_refused_gang_leaves_no_new_volume(driver):
+    driver.run(CreateProject("c", "c", Quota(sandboxes=1), 1), CreateVolume("c/old", "vol-1", MIB))
+    mounts = tuple(VolumeMount(f"c/{name}", f"/{name}", size_bytes=MIB) for name in ("new", "old"))
+    members = tuple(
+        c.Member(request_id=f"r{k}", fingerprint=b"", sandbox_id=f"s{k}", name=f"s{k}")
+        for k in range(2)
+    )
+    refused = driver.run_one(c.CreateGang(members, create(volumes=mounts).spec, "c"))
+    assert refused.kind is RefusalKind.QUOTA_EXCEEDED
+    assert [row.name for row in driver.machine.volumes()] == ["c/old"]
