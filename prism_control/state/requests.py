@@ -26,7 +26,7 @@ REQUESTS_MAX: Final = 500_000
 #: environment of 64 KiB.
 REQUESTS_BYTES_MAX: Final = 128 * MIB
 #: Smaller specs are not counted, because the number of request ids already limits them.
-_LARGE_SPEC_BYTES: Final = 1024
+LARGE_SPEC_BYTES: Final = 1024
 
 
 class _Project:
@@ -104,7 +104,7 @@ class RequestTable:
 
     def _count_large_spec(self, project: _Project, spec: Spec | None, count: int) -> None:
         """Add `count` to the number of answers that contain a spec, if the spec is large."""
-        if spec is None or (size := spec_bytes(spec)) < _LARGE_SPEC_BYTES:
+        if spec is None or (size := spec_bytes(spec)) < LARGE_SPEC_BYTES:
             return
         before = project.large_specs.get(spec, 0)
         after = before + count

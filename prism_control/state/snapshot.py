@@ -6,7 +6,8 @@ last frame is END, so that an incomplete stream is detected. Unknown kinds of fr
 snapshot with a newer command version is refused too, because its rows may have more fields. Written
 chunks end at a frame boundary; the reader accepts chunks that are split anywhere.
 
-PENDING sandboxes of one shape have the same explanation, which is written only once.
+PENDING sandboxes of one shape have the same explanation, which is written only once. The same goes
+for a large spec of stored answers, because the limit of the request ids counts it only once.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ from prism_control.state.nodes import NodeRow, ReportedObject
 from prism_control.state.objects import Lease, NodeReport, SavedRow, Series
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
+from prism_control.state.requests import LARGE_SPEC_BYTES
 from prism_control.state.results import Created, Ok, RequestRow
 from prism_control.state.secrets import RegistryLogin, SecretRow
+from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import Spec
 from prism_control.state.stored import Folder, StoredCopy
 from prism_control.state.tokens import AccessState
@@ -42,7 +45,7 @@ from prism_control.state.volumes import VolumeRow
 
 #: A frame ends when it has reached this size. Even with one more row it fits into a message.
 _FRAME_BYTES: Final = 256 * 1024
-#: Maximum ids in one frame of explanations.
+#: Maximum ids in the frame of an explanation or of a spec.
 _IDS_MAX: Final = 4096
 #: Maximum length of a frame. A higher value means that the data is corrupt, and the reader must not
 #: wait for more bytes.
@@ -114,6 +117,10 @@ _HEADER: Final = 1
 _EXPLANATION: Final = 2
 #: The kind of the last frame, which is empty.
 _END: Final = 3
+#: The kind of a frame with a large spec, and the request ids whose answers have it.
+_LARGE_SPEC: Final = 45
+#: Stands for a large spec in the frames of stored answers.
+_NO_SPEC: Final = Spec("", 0, 0, 0, 0)
 #: The other kinds, in their order: the field of `SnapshotView`, and the type of its rows.
 _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     4: ("sandboxes", SandboxRow),
@@ -153,6 +160,11 @@ class _Explained(Struct, frozen=True, array_like=True):
     sandbox_ids: list[str]
 
 
+class _LargeSpec(Struct, frozen=True, array_like=True):
+    spec: Spec
+    request_ids: list[str]
+
+
 _encoder: Final = msgspec.msgpack.Encoder()
 _headers: Final = msgspec.msgpack.Decoder(Header)
 _rows: Final = {
@@ -160,6 +172,7 @@ _rows: Final = {
     for kind, (_, row) in _ROWS.items()
 }
 _explained: Final = msgspec.msgpack.Decoder(_Explained)
+_large_specs: Final = msgspec.msgpack.Decoder(_LargeSpec)
 
 
 def encode_snapshot(view: SnapshotView) -> Iterator[bytes]:
@@ -179,15 +192,22 @@ def encode_snapshot(view: SnapshotView) -> Iterator[bytes]:
         ),
     )
     groups: dict[tuple[PlacementRefusal, ...], list[str]] = {}
+    large_specs: dict[Spec, list[str]] = {}
     for kind, (field, _) in _ROWS.items():
         rows = getattr(view, field)
         if field == "sandboxes":
             rows = _extract_explanations(rows, groups)
+        elif field == "requests":
+            rows = _extract_large_specs(rows, large_specs)
         yield from _frames(kind, rows)
     for refusals, ids in groups.items():
         for begin in range(0, len(ids), _IDS_MAX):
             body = _encoder.encode(_Explained(refusals, ids[begin : begin + _IDS_MAX]))
             yield _frame(_EXPLANATION, body)
+    for spec, ids in large_specs.items():
+        for begin in range(0, len(ids), _IDS_MAX):
+            body = _encoder.encode(_LargeSpec(spec, ids[begin : begin + _IDS_MAX]))
+            yield _frame(_LARGE_SPEC, body)
     yield _frame(_END, b"")
 
 
@@ -216,16 +236,19 @@ def _assemble(frames: Iterator[tuple[int, bytes]]) -> SnapshotView:
         )
     rows: dict[str, list[Any]] = {field: [] for field, _ in _ROWS.values()}
     by_id: dict[str, SandboxRow] = {}
+    requests: dict[str, RequestRow] = {}
     specs: dict[Spec, Spec] = {}
     for kind, body in frames:
         if kind in _ROWS:
             decoded = _rows[kind].decode(body)
-            # Share specs in each frame, because all copies of a large spec may not fit in memory.
             _share_specs(decoded, specs)
             rows[_ROWS[kind][0]] += decoded
         elif kind == _EXPLANATION:
             by_id = by_id or {row.id: row for row in rows["sandboxes"]}
             _restore_explanations(_explained.decode(body), by_id)
+        elif kind == _LARGE_SPEC:
+            requests = requests or {row.request_id: row for row in rows["requests"]}
+            _restore_large_spec(_large_specs.decode(body), requests, specs)
         elif kind == _END:
             break
         else:
@@ -263,6 +286,32 @@ def _restore_explanations(explained: _Explained, by_id: dict[str, SandboxRow]) -
             raise SnapshotError(f"the snapshot has an explanation for {key!r}, but no such sandbox")
         # Changing the frozen row is safe, because nothing else uses it yet.
         force_setattr(row, "placement", explained.refusals)
+
+
+def _extract_large_specs(
+    rows: Iterable[RequestRow], request_ids: dict[Spec, list[str]]
+) -> Iterator[RequestRow]:
+    for row in rows:
+        if (spec := row.spec) is None or spec_bytes(spec) < LARGE_SPEC_BYTES:
+            yield row
+            continue
+        request_ids.setdefault(spec, []).append(row.request_id)
+        if isinstance(row.answer, Ok):
+            yield replace(row, answer=Ok(replace(row.answer.sandbox, spec=_NO_SPEC)))
+        else:
+            yield replace(row, answer=replace(row.answer, spec=_NO_SPEC))
+
+
+def _restore_large_spec(
+    large: _LargeSpec, requests: dict[str, RequestRow], specs: dict[Spec, Spec]
+) -> None:
+    spec = specs.setdefault(large.spec, large.spec)
+    for key in large.request_ids:
+        row = requests.get(key)
+        if row is None or row.spec is None:
+            raise SnapshotError(f"the snapshot has a spec for {key!r}, but no such answer")
+        holder = row.answer.sandbox if isinstance(row.answer, Ok) else row.answer
+        force_setattr(holder, "spec", spec)
 
 
 def _share_specs(rows: Iterable[Struct], specs: dict[Spec, Spec]) -> None:

@@ -52,12 +52,13 @@ def test_a_large_state_is_written_in_small_chunks():
     assert Machine.from_snapshot(chunks_of(driver)).sandbox_count == 50
 
 
-def test_answers_with_one_large_spec_do_not_fill_the_memory_of_a_member_that_loads_them():
+def test_answers_with_one_large_spec_fill_neither_the_snapshot_nor_the_memory():
     driver = Driver()
     driver.run(register(), create(for_agent=with_env(60_000)))
     driver.place()
     driver.run(*(c.StopSandbox(f"stop{k}", b"s", "s1") for k in range(300)))
     chunks = chunks_of(driver)
+    assert sum(map(len, chunks)) < MIB
     tracemalloc.start()
     try:
         restored = Machine.from_snapshot(chunks)
