@@ -19,6 +19,12 @@ NODE_LABEL: Final = "prism/node"
 #: Secret files are in an in-memory file system, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")
+#: Matches caches, Git's data, and the files that agents keep for themselves, also under Harbor.
+#: Python and DuckDB use this expression, and the console has a copy.
+GENERATED_PATHS: Final = (
+    r"/(__pycache__|node_modules|codex-home|\.(git|npm|cache|[a-z]+_cache|codex|claude))(/|$)"
+    r"|\.pyc$|^/(logs/agent|installed-agent)/"
+)
 #: A secret with a longer name is refused.
 _SECRET_NAME_LENGTH_MAX: Final = 64
 

@@ -204,8 +204,7 @@ def _files(step: pb.Step) -> str:
 def _command_or_message(step: pb.Step) -> str:
     if not step.argv or step.kind == pb.STEP_KIND_NOTICE:  # a notice's message names its commands
         return f"[{step.message}]"
-    is_resumed = step.resumes and step.kind == pb.STEP_KIND_COMMAND
-    return ("[resumed] " if is_resumed else "") + _truncate(command_of(step), _COMMAND_LENGTH)
+    return ("[resumed] " if step.resumes else "") + _truncate(command_of(step), _COMMAND_LENGTH)
 
 
 def _overlaps(step: pb.Step) -> bool:

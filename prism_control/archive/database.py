@@ -51,9 +51,9 @@ IS_DISTURBED: Final = f"(cluster_fault != '' OR recoveries > 0 OR {IS_REPEAT})"
 #: Counts the episodes of a table for each part and label. The latest value of a key has rank 1.
 LABEL_COUNTS: Final = f"""SELECT part, label.key AS key, label.value AS value,
     md5_number_lower(label.key || '=' || label.value) AS label_hash, count(*) AS histories,
-    count(*) FILTER (cluster_fault != '') AS faults, count(reward) AS scored,
+    count(*) FILTER (cluster_fault != '') AS faults, count(reward) FILTER (is_trial) AS scored,
     count(*) FILTER (is_trial) AS trials, count(*) FILTER (is_trial AND is_disturbed) AS disturbed,
-    sum(reward) AS rewards, max(update_ms) AS last_ms,
+    sum(reward) FILTER (is_trial) AS rewards, max(update_ms) AS last_ms,
     row_number() OVER (PARTITION BY part, key ORDER BY last_ms DESC) AS rank
     FROM (SELECT part, cluster_fault, update_ms, scores['reward'] AS reward,
         metadata['repeated_as'] IS NULL AND metadata['part_of'] IS NULL AS is_trial,

@@ -14,6 +14,7 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
+from prism_contract.names import GENERATED_PATHS
 from prism_control.archive import filters
 from prism_control.archive.database import (
     IS_DISTURBED,
@@ -266,7 +267,8 @@ class Search:
             response.path_sample_size = self._count(sample)
         paths = self._run(f"""SELECT path, {_AGGREGATES}
             FROM (SELECT unnest(paths) AS path, {columns} FROM {sample})
-            GROUP BY path ORDER BY histories DESC, path LIMIT 50""")
+            GROUP BY path HAVING NOT regexp_matches(path, {self._values.add(GENERATED_PATHS)})
+            ORDER BY histories DESC, path LIMIT 50""")
         for path, *numbers in paths:
             response.paths.add(path=path, statistics=_statistics(numbers))
 
@@ -287,8 +289,8 @@ class Search:
                 row_number() OVER (PARTITION BY key ORDER BY at_ms DESC) AS place
                 FROM counts WHERE rank <= 100 GROUP BY 1, 2 QUALIFY place <= 100
                 ORDER BY place, at_ms DESC LIMIT 1000)
-            SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored), max(last_ms),
-                sum(trials), sum(disturbed)
+            SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored),
+                max(last_ms), sum(trials), sum(disturbed)
             FROM counts SEMI JOIN latest USING (label_hash) GROUP BY 1, 2 ORDER BY 6 DESC, 1, 2""")
         total = self._count(table) + sum(it.count for it in whole.values())
         response = pb.CountHistoriesResponse(total_size=total)

@@ -19,15 +19,13 @@ from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
 from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.sandboxes.file_layout import find_layout
 from prism_contract.errors import PrismError
+from prism_contract.names import GENERATED_PATHS
 
 #: The CPU time after which the list ends. A cheap command can rename a huge directory.
 _CPU_S_MAX: Final = 10.0
 #: The limits of the list are checked after this many paths of one directory.
 _PART_PATHS: Final = 256
-#: Caches, Git's data, and the files that agents keep for themselves. The console has a copy.
-GENERATED: Final = re.compile(
-    rb"/(__pycache__|node_modules|\.(git|npm|cache|[a-z]+_cache|codex|claude))(/|$)|\.pyc$|^/logs/agent/"
-)
+_GENERATED: Final = re.compile(GENERATED_PATHS.encode())
 
 
 class ChangedPaths(NamedTuple):
@@ -120,7 +118,7 @@ def list_changed_paths(
         check_allowance()
         check()
         for path in more:
-            (generated if GENERATED.search(path) else paths).append(path)
+            (generated if _GENERATED.search(path) else paths).append(path)
 
     try:
         with contextlib.closing(ImageFiles()) as files:

@@ -9,6 +9,16 @@ const PUBLIC = "public.prism/";
 export const userLabels = (labels: Labels = {}): [string, string][] =>
   Object.entries(labels).filter(([name]) => !/^(.+\.)?prism\//.test(name));
 
+/** The labels that name a run, the preferred one last. */
+export const RUN_KEYS = ["harbor-job", "run"];
+
+/** Returns the labels that name the run of an episode, or else its first two. */
+export function runLabels(labels?: Labels): [string, string][] {
+  const all = userLabels(labels).sort();
+  const ofRun = all.filter(([name]) => RUN_KEYS.includes(name));
+  return ofRun.length ? ofRun : all.slice(0, 2);
+}
+
 /** Returns whether each entry is complete enough ("KEY=") to use as a selector. An empty text selects all. */
 export const isSelector = (text: string): boolean => text.split(",").every((each) => /^\s*([^=\s]+=|$)/.test(each));
 

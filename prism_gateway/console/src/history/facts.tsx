@@ -19,9 +19,12 @@ const sorted = <T,>(map: Record<string, T> = {}): [string, T][] =>
 export const Fault = ({ history: { clusterFault } }: { history: History }) =>
   clusterFault ? <span class="label bad" title="A fault of the cluster">{escapeControls(enumLabel(clusterFault, "").toLowerCase())}</span> : null;
 
+const trialFilter = (id: string): string => ["sandbox_id", "metadata.repeated_as", "metadata.part_of"].map((field) => equals(field, id)).join(" OR ");
+
 /** Returns the URL of all histories of a trial, for the id of its last attempt. */
-export const trialLink = (id: string): string =>
-  link("histories", { filter: ["sandbox_id", "metadata.repeated_as", "metadata.part_of"].map((field) => equals(field, id)).join(" OR "), all: "1" });
+export const trialLink = (id: string): string => link("histories", { filter: trialFilter(id), all: "1" });
+
+export const isTrialFilter = (filter: string): boolean => filter === trialFilter(filter.split('"')[1] ?? "");
 
 export function Recovery({ history }: { history: History }) {
   if (history.metadata?.repeated_as) return <span class="label warn" title="The harness has begun this trial again">repeated</span>;

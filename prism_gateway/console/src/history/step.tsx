@@ -37,6 +37,9 @@ export function FullRow({ kind, children }: { kind: string; children: ComponentC
   return <tr class={kind}><td colSpan={isPhone ? 3 : 6}>{children}</td></tr>;
 }
 
+/** Harbor begins each command of an agent with this. It would fill the row. */
+const PREAMBLE = /^(\(set -o pipefail\) 2>\/dev\/null && )?set -o pipefail;(?= )/;
+
 const isCall = ({ kind }: Step): boolean => kind === "STEP_KIND_COMMAND" || kind === "STEP_KIND_FILE_CALL";
 
 interface StepProps {
@@ -77,8 +80,9 @@ export function StepRow({ history, step, search, turn, request, onOpen }: StepPr
         <td class="quiet">{numberOf(step)}</td>
         <td>
           <button type="button" class={command ? "mono" : "quiet"} aria-expanded={isOpen}>
-            {step.resumes && !isTurn(step) && <b>Resumed: </b>}
-            {turn ? <><b>Turn {turn}</b> <span class="quiet">{command}</span></> : command || escapeControls(step.message ?? "") || result}
+            {turn && <b>Turn {turn} </b>}
+            {step.resumes && <span class="label">resumed</span>}
+            {turn ? <span class="quiet">{command}</span> : command.replace(PREAMBLE, "…") || escapeControls(step.message ?? "") || result}
           </button>
         </td>
         <td><span class={`state ${colour}`}>{result}</span></td>
@@ -112,7 +116,8 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   const { snapshot, previousSnapshot, exit } = brief;
   const usage = exit?.usage;
   const facts = [
-    dateTime(brief.startTime),
+    dateTime(isTurn(brief) ? brief.endTime : brief.startTime),
+    isTurn(brief) && "a request to the model, with what has changed before it",
     isCall(brief) && `took ${elapsed(secondsOf(brief))}`,
     usage?.cpuTime && `CPU ${elapsed(parseFloat(usage.cpuTime))}`,
     usage?.peakMemoryBytes && `memory ${bytes(usage.peakMemoryBytes)}`,
@@ -120,7 +125,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
     brief.kind === "STEP_KIND_COMMAND" && step && !step.output && (step.outputBytes ? "its output was not kept" : "no output"),
   ];
   const notes = [
-    isTurn(brief) ? "A request to the model. The step has the changes from before it." : brief.message,
+    !isTurn(brief) && brief.message,
     brief.resumes && "The agent has continued its own session after the loss of a node.",
     isTurn(brief) && brief.programs?.length && `Running besides the agent: ${brief.programs.join(", ")}`,
     exit?.reason && `${enumLabel(exit.reason, "")}.`,

@@ -4,6 +4,7 @@ import { get, link } from "../api";
 import { count } from "../format";
 import { type HistoryPage, readHistories } from "../history/data";
 import { Export } from "../history/export";
+import { isTrialFilter } from "../history/facts";
 import { Search } from "../history/search";
 import { Timeline } from "../history/timeline";
 import { Episodes } from "../run/episodes";
@@ -73,7 +74,7 @@ function Run({ view }: { view: View }) {
   return (
     <div class="run">
       <p class="crumbs"><a href={link("histories")}>Histories</a></p>
-      <Heading title={view.label || "All runs"}>
+      <Heading title={view.label || (isTrialFilter(view.filter) ? "The attempts of a trial" : "All runs")}>
         {summary?.scoreKeys?.some((each) => each !== summary.score) && (
           <Choice label="Score" value={view.score || summary.score} options={summary.scoreKeys} onChange={(score) => changeView(view, { score })} />
         )}

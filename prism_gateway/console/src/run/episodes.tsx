@@ -6,7 +6,7 @@ import type { History, HistoryPage } from "../history/data";
 import { Fault, Recovery, trialLink } from "../history/facts";
 import { describeLag } from "../history/protection";
 import { elapsed, scoreText } from "../history/texts";
-import { userLabels } from "../labels";
+import { runLabels } from "../labels";
 import { changeView, Choice, equals, narrowLink, sortableHeaders, type View } from "./view";
 
 interface Columns {
@@ -93,12 +93,12 @@ function Row({ history, view, score, fields, hasTurns }: Columns & { history: Hi
           <Fault history={history} />
           {!history.expireTime && <span class="label live">not deleted</span>}
           <Recovery history={history} />
-          {attempts > 1 && <a class="label" href={trialLink(history.sandboxId)}>{attempts} attempts</a>}
+          {attempts > 1 && <a class="label" href={trialLink(history.sandboxId)}>repeated: {attempts} attempts</a>}
           {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
           {warning
             ? <span class="label warn" title={warning}>steps may be missing</span>
             : protectionLag?.reason && <span class="label warn" title={describeLag(protectionLag)}>protection lags</span>}
-          {!view.label && userLabels(history.labels).slice(0, 2).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
+          {!view.label && runLabels(history.labels).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
         </span>
       </td>
       {fields.map((field) => {

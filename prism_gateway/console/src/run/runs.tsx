@@ -3,15 +3,14 @@ import { useState } from "preact/hooks";
 import { get, link } from "../api";
 import { ago, count, dateTime } from "../format";
 import { scoreText } from "../history/texts";
-import { userLabels } from "../labels";
+import { RUN_KEYS, userLabels } from "../labels";
 import { useData } from "../state";
 import { Loading, Problem, Warning } from "../ui";
+import { Disturbed } from "./summary";
 import { changeView, Choice, IS_DISTURBED, type View } from "./view";
 
 /** Number of runs that are shown until the user expands the list. */
 const RUNS_SHOWN = 8;
-/** The labels that name a run, the preferred one last. */
-const RUN_KEYS = ["harbor-job", "run"];
 
 interface LabelCount {
   key: string;
@@ -64,9 +63,7 @@ function Row({ run }: { run: LabelCount }) {
       <td><a href={link("histories", { label })}>{label}</a></td>
       <td class="end">{count(run.trials)}</td>
       <td class="end">{scoreText(run.meanReward)}</td>
-      <td class="end wide">
-        {run.disturbedTrials ? <a href={link("histories", { label, filter: IS_DISTURBED })}>{count(run.disturbedTrials)}</a> : "–"}
-      </td>
+      <td class="end wide"><Disturbed number={run.disturbedTrials} href={link("histories", { label, filter: IS_DISTURBED })} /></td>
       <td class="end wide" title={dateTime(run.updateTime)}>{ago(run.updateTime)}</td>
     </tr>
   );

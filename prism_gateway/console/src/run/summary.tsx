@@ -46,22 +46,22 @@ interface SummaryProps {
 export function Totals({ view, summary: { total = {}, score } }: SummaryProps) {
   const unscored = (total.histories ?? 0) - (total.scored ?? 0);
   const outcomes = [
-    [total.hiddenRecoveries, "Hidden recoveries", "recoveries > 0 AND noticed_recoveries = 0 AND resumed_recoveries = 0"],
-    [total.resumedRecoveries, "Resumed", "resumed_recoveries > 0 AND noticed_recoveries = 0"],
-    [total.repeats, "Repeated", IS_REPEAT],
-    [total.noticedRecoveries, "Noticed recoveries", "noticed_recoveries > 0"],
-    [total.clusterFaults, "Cluster faults", HAS_FAULT],
+    [total.hiddenRecoveries, "Hidden recoveries", "recoveries > 0 AND noticed_recoveries = 0 AND resumed_recoveries = 0", "Calls only took longer"],
+    [total.resumedRecoveries, "Resumed", "resumed_recoveries > 0 AND noticed_recoveries = 0", "The agent has continued its session from its last turn"],
+    [total.repeats, "Repeated", IS_REPEAT, "The harness has begun the trial again"],
+    [total.noticedRecoveries, "Noticed recoveries", "noticed_recoveries > 0", "A call has failed, so the score may differ"],
+    [total.clusterFaults, "Cluster faults", HAS_FAULT, "A fault has ended the episode or one of its commands"],
   ] as const;
-  const tile = (value: string, title: string, condition?: string) => (
-    <a class="tile" href={condition && narrowLink(view, condition)}><b>{value}</b><span>{title}</span></a>
+  const tile = (value: string, title: string, condition?: string, hint?: string) => (
+    <a class="tile" title={hint} href={condition && narrowLink(view, condition)}><b>{value}</b><span>{title}</span></a>
   );
   return (
     <div class="tiles">
       {tile(count(total.histories), "Episodes")}
       {score && tile(scoreText(total.meanScore), `Mean ${score}`)}
       {score && tile(count(unscored), "Not scored", unscored ? `NOT scores.${score}:*` : undefined)}
-      {tile(count(total.disturbed), "Disturbed", total.disturbed ? IS_DISTURBED : undefined)}
-      {outcomes.map(([number, title, condition]) => !!number && tile(count(number), title, condition))}
+      {tile(count(total.disturbed), "Disturbed", total.disturbed ? IS_DISTURBED : undefined, "Episodes with a fault, a recovery or a second attempt")}
+      {outcomes.map(([number, title, condition, hint]) => !!number && tile(count(number), title, condition, hint))}
     </div>
   );
 }
@@ -94,7 +94,7 @@ export function Trends({ view, summary: { buckets = [], bucketS = 1, score } }: 
     ? <><b>{scoreText(hovered.meanScore)}</b> at {dateTime(isoTime(hovered.start))}</>
     : <>from <b>{scoreText(scored[0]?.meanScore)}</b> to <b>{scoreText(scored.at(-1)?.meanScore)}</b></>;
   const countReading = hovered
-    ? <><b>{count(hovered.histories)}</b> with {plural(hovered.clusterFaults, "cluster fault")}</>
+    ? <><b>{count(hovered.histories)}</b>, of which {count(hovered.disturbed)} disturbed</>
     : all.some((each) => each.clusterFaults) && <span class="state bad">cluster faults</span>;
   return (
     <section class="charts">
@@ -111,8 +111,8 @@ export function Trends({ view, summary: { buckets = [], bucketS = 1, score } }: 
   );
 }
 
-export const Faults = ({ number, href }: { number?: number; href: string }) =>
-  number ? <a class="state bad" href={href}>{count(number)}</a> : <>–</>;
+export const Disturbed = ({ number, href }: { number?: number; href: string }) =>
+  number ? <a href={href}>{count(number)}</a> : <>–</>;
 
 export function Tasks({ view, summary: { groups = [], groupBy = "", groupKeys, groupCount = 0, score } }: SummaryProps) {
   const header = sortableHeaders(view.groupOrder || "mean_score", (groupOrder) => changeView(view, { groupOrder }));
@@ -128,9 +128,9 @@ export function Tasks({ view, summary: { groups = [], groupBy = "", groupKeys, g
         <table class="list tasks">
           <thead>
             <tr>
-              {header("Task", "name")}{header("Attempts", "histories", "end")}{header(`Mean ${score || "score"}`, "mean_score", "end")}
+              {header("Task", "name")}{header("Episodes", "histories", "end")}{header(`Mean ${score || "score"}`, "mean_score", "end")}
               {header("Lowest", "min_score", "end wide")}{header("Highest", "max_score", "end wide")}
-              {header("Cluster faults", "cluster_faults", "end wide")}{header("Mean CPU time", "mean_cpu_s", "end wide")}
+              {header("Disturbed", "disturbed", "end wide")}{header("Mean CPU time", "mean_cpu_s", "end wide")}
             </tr>
           </thead>
           <tbody>
@@ -141,7 +141,7 @@ export function Tasks({ view, summary: { groups = [], groupBy = "", groupKeys, g
                 <td class="end">{scoreText(each.meanScore)}</td>
                 <td class="end wide">{scoreText(each.minScore)}</td>
                 <td class="end wide">{scoreText(each.maxScore)}</td>
-                <td class="end wide"><Faults number={each.clusterFaults} href={narrowLink(view, equals(groupBy, name), HAS_FAULT)} /></td>
+                <td class="end wide"><Disturbed number={each.disturbed} href={narrowLink(view, equals(groupBy, name), IS_DISTURBED)} /></td>
                 <td class="end wide">{elapsed(each.meanCpuS ?? 0)}</td>
               </tr>
             ))}
@@ -161,7 +161,7 @@ export function Paths({ view, summary: { paths = [], pathSampleSize, total, scor
   return (
     <>
       <p class="quiet">
-        The paths that finished episodes have changed most often
+        The paths that finished episodes have changed most often, without generated files
         {!!pathSampleSize && `, in a random sample of ${count(pathSampleSize)}. A click on a path searches all episodes`}.
       </p>
       <table class="list changed">

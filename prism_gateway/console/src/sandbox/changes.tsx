@@ -15,8 +15,8 @@ interface Change {
 /** Limits that keep the page usable: a sandbox controls the number and the size of its changes. */
 const ROWS_MAX = 1000;
 const PATCH_LENGTH_MAX = 200_000;
-/** As `GENERATED` in prism_agent/sandboxes/history/changed_paths.py. */
-const GENERATED = /\/(__pycache__|node_modules|\.(git|npm|cache|[a-z]+_cache|codex|claude))(\/|$)|\.pyc$|^\/logs\/agent\//;
+/** As `GENERATED_PATHS` in prism_contract/names.py. */
+const GENERATED = /\/(__pycache__|node_modules|codex-home|\.(git|npm|cache|[a-z]+_cache|codex|claude))(\/|$)|\.pyc$|^\/(logs\/agent|installed-agent)\//;
 const DATA = "/v1/changes/data";
 const TYPES: Record<string, [title: string, colour: string]> = {
   CHANGE_TYPE_ADDED: ["Added", "good"],

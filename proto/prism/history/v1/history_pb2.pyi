@@ -829,7 +829,7 @@ class SummarizeHistoriesResponse(_message.Message):
 
     @_builtins.property
     def paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathCount]:
-        """The 50 paths that were changed most often."""
+        """The 50 paths that were changed most often, without generated ones such as `.pyc` files."""
 
     def __init__(
         self,
@@ -1004,7 +1004,7 @@ class LabelCount(_message.Message):
     cluster_faults: _builtins.int
     """Number of these histories that have a `cluster_fault`."""
     mean_reward: _builtins.float
-    """Mean of the score "reward". Not set if none of them has it."""
+    """Mean of the score "reward" of the `trials`. Not set if none of them has it."""
     trials: _builtins.int
     """Number of those that stand for a trial: they have neither "repeated_as" nor "part_of" as metadata."""
     disturbed_trials: _builtins.int

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 import prism_gateway
-from prism_agent.sandboxes.history.changed_paths import GENERATED
 from prism_client import Prism
+from prism_contract.names import GENERATED_PATHS
 from tests.integration.gateway.console.pages import Gateway, check_accessible, click, row, search
 from tests.rigs.waiting import wait_for
 
@@ -159,8 +159,9 @@ def test_a_job_is_a_run_and_a_trial_is_one_row(page: Page, served: Gateway) -> N
         expect_episodes(page, "last")
         expect(row(page, "last")).to_contain_text("codex")
         check_accessible(page)
-        click(page, "2 attempts", "link")
+        click(page, "repeated: 2 attempts", "link")
         expect_episodes(page, "db", "last", "first")
+        expect(page.get_by_role("heading", level=1)).to_have_text("The attempts of a trial")
         expect(row(page, "first")).to_contain_text("repeated")
         expect(row(page, "first")).to_contain_text("Lost")
         for sandbox in made:
@@ -170,7 +171,7 @@ def test_a_job_is_a_run_and_a_trial_is_one_row(page: Page, served: Gateway) -> N
 
 def test_the_console_and_the_node_agree_on_generated_files() -> None:
     source = Path(prism_gateway.__file__).with_name("console") / "src/sandbox/changes.tsx"
-    pattern = GENERATED.pattern.decode().replace("/", r"\/")
+    pattern = GENERATED_PATHS.replace("/", r"\/")
     assert f"GENERATED = /{pattern}/;" in source.read_text()
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import psutil
 import pytest
 from msgspec.structs import replace
+from prism.agent.v1.steps_pb2 import StreamSummary
 from prism.history.v1 import history_pb2 as pb
 
 from prism_control.archive import index, parts
@@ -201,6 +202,33 @@ async def test_an_idle_worker_ends_and_a_damaged_index_is_built_again(
         await own.update(Update([part(0)]))
         assert ids(found(await own.ask(query))) == ["sb-3"]
         running.cancel()
+
+
+def ask_trial(database: Database, method: Any, request: Any) -> bytes:
+    """Search a project with two attempts of one trial, which both have a reward."""
+    paths = ["/a/__pycache__/", "/a/b.py", "/installed-agent/codex-home/log", "/tmp/codex-home/"]
+    summaries = (StreamSummary(steps=1, changed_paths=paths).SerializeToString(),)
+    spec = Spec("", 0, 0, 0, 0, labels=(("run", "7"),))
+    recent = []
+    for reward, pair in enumerate([("repeated_as", "sb-302"), ("attempt", "2")]):
+        each = episode(301 + reward)
+        row = replace(each.row, spec=spec, metadata=(pair,), scores=(("reward", reward),))
+        recent.append(parts.encode_episode(replace(each, row=row, summaries=summaries)))
+    query = Query(method, request.SerializeToString(), "new", NOW_MS, (), recent)
+    return answer(database, query).response
+
+
+def test_the_figures_of_a_run_leave_out_earlier_attempts(database: Database) -> None:
+    response = ask_trial(database, "count", pb.CountHistoriesRequest())
+    (label,) = pb.CountHistoriesResponse.FromString(response).labels
+    assert label.trials == label.disturbed_trials == 1
+    assert label.mean_reward == 1
+
+
+def test_the_most_frequent_paths_leave_out_generated_files(database: Database) -> None:
+    response = ask_trial(database, "summarize", pb.SummarizeHistoriesRequest())
+    summary = pb.SummarizeHistoriesResponse.FromString(response)
+    assert [it.path for it in summary.paths] == ["/a/b.py"]
 
 
 #: In ascending order.
