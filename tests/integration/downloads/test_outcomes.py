@@ -65,6 +65,9 @@ async def play(world: World) -> None:
         await has_second_node.wait()
         return await work(sandbox)
 
+    async def are_protected() -> bool:
+        return all(it.is_replicated for it in await world.prism.histories.list())
+
     async with asyncio.TaskGroup() as tasks:
         for name, work in {"hidden": hidden, "resumed": _resumed, "repeated": repeated}.items():
             metadata = {"task": name, "agent": "scripted"}
@@ -74,6 +77,7 @@ async def play(world: World) -> None:
             tasks.create_task(rollout)
         await until(lambda: len(created) == 3)
         await world.add_node("two", "namespaces", "--private-models=10.9.0.0/24")
+        await until(are_protected)
         has_second_node.set()
         await until(lambda: has_begun.is_set() and len(world.requests("/made/wait")) == 2)
         await world.agents["one"].kill()
@@ -102,6 +106,7 @@ async def test_lists_steps_and_the_export_say_what_has_happened(tmp_path: Path) 
         assert steps[0]["resumed_recoveries"] == 1
         (notice,) = (it for it in steps if it["kind"] == "notice")
         assert notice["command"].startswith("python3 agent.py")
+        assert "wait-resumed" in notice["command"]  # after more than 100 characters
         turns = [it for it in steps if it["kind"] == "turn"]
         assert [it["resumes"] for it in turns] == [False, False, False, True, True]
         assert turns[1]["changed_paths"][0] == "/workspace/main.py"

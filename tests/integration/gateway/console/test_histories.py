@@ -155,7 +155,8 @@ class LargeRun:
         elif url.path.endswith(":summarize"):
             route.fulfill(json={"total": {"histories": 10000}})
         elif url.path == "/v1/histories":
-            found = self.histories[2499::2500] if "filter" in query else self.histories
+            wants_gaps = "gaps" in query.get("filter", "")
+            found = self.histories[2499::2500] if wants_gaps else self.histories
             about = {"totalSize": len(found), "warning": self.warning}
             route.fulfill(json=self._page("histories", found, query) | about)
         elif url.path.endswith("/sb-2499/steps"):
