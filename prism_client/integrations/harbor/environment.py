@@ -563,7 +563,9 @@ class PrismEnvironment(BaseEnvironment):
         Without `repeat_with_network`, the node itself repeats no command that has asked a model.
         """
         is_agents = _is_agents_turn.get() and not command.lstrip("(").startswith(_SOLUTION)
-        return not (is_agents and self._has_network and self._faults.allows_repeats(service))
+        # A secret opens its hosts, even without network rules.
+        is_open = self._has_network or bool(self._services[service].options.get("secrets"))
+        return not (is_agents and is_open and self._faults.allows_repeats(service))
 
     async def exec(
         self,
