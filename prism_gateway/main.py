@@ -18,6 +18,7 @@ from prism_client.config import SOCKET_PREFIX, ClientConfig, load_config
 from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.limits import TTL_S_MAX
+from prism_contract.model_urls import parse_model_url
 from prism_daemon_base import log, process, settings, tracing
 
 logger = logging.getLogger(__name__)
@@ -109,6 +110,13 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
     help="Record the steps of E2B sandboxes, and keep them for this time after a sandbox has "
     "ended, such as 7d; 0 records nothing (default: PRISM_HISTORY, else as the project says).",
 )
+@click.option(
+    "--e2b-model",
+    default="",
+    metavar="URL",
+    help="The model that agents in E2B sandboxes call. All these sandboxes can reach it. With a "
+    "history, each request to it becomes a step.",
+)
 @settings.boolean_option(
     "--e2b-internet",
     False,
@@ -181,6 +189,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     if not _DOMAIN.fullmatch(domain):
         raise InvalidArgumentError(f"--domain: {domain} is not a domain, such as example.org")
     history_s = _parse_history(flags["e2b_history"])
+    parse_model_url(flags["e2b_model"], "--e2b-model")
     cluster = _find_cluster(flags["api"], wait=flags["wait_for_token"])
     if any(each.startswith(SOCKET_PREFIX) for each in cluster.addresses):
         raise InvalidArgumentError(
@@ -196,6 +205,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
         e2b_image=flags["e2b_image"],
         e2b_image_key=flags["e2b_image_key"],
         e2b_history_s=history_s,
+        e2b_model=flags["e2b_model"],
         e2b_internet=flags["e2b_internet"],
         e2b_builds=flags["e2b_builds"],
         languages=read_languages(flags["run_code_languages"]),

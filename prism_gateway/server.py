@@ -52,6 +52,7 @@ class GatewaySettings:
         e2b_image_key: Key of the metadata that names the image of an E2B sandbox; empty if there is
             none.
         e2b_history_s: The option `history` of E2B sandboxes; None means its default.
+        e2b_model: The option `model` of E2B sandboxes; empty if there is none.
         e2b_internet: Whether E2B sandboxes have access to the internet.
         e2b_builds: How many templates are built at the same time.
         languages: The languages of /run_code.
@@ -67,6 +68,7 @@ class GatewaySettings:
     e2b_image: str
     e2b_image_key: str
     e2b_history_s: float | None
+    e2b_model: str
     e2b_internet: bool
     e2b_builds: int
     languages: dict[str, Language]
@@ -120,6 +122,7 @@ async def serve(settings: GatewaySettings) -> int:
         has_internet=settings.e2b_internet,
         image_key=settings.e2b_image_key,
         history_s=settings.e2b_history_s,
+        model=settings.e2b_model,
     )
     run_code = RunCodeService(
         cluster, settings.domain, settings.secret, settings.languages, settings.run_code_wait_s

@@ -24,7 +24,7 @@ from prism_cli.systems import require_unix
     flags.parameters(
         *("cpu", "memory", "disk", "processes", "label", "runtime", "allow", "allow_dns"),
         *("downloads", "secret", "device", "node_selector", "priority", "history"),
-        *("on_node_loss", "repeat_with_network"),
+        *("on_node_loss", "repeat_with_network", "model"),
     )
 )
 def docker(
@@ -50,8 +50,8 @@ def docker(
     when prismctl ends. Images and named volumes stay.
 
     The options are the defaults of all containers and builds. Without --allow or --allow-dns, they
-    cannot connect to other machines. Builds have no history, secrets or devices, and have the
-    default limit of processes.
+    cannot connect to other machines. Builds have no history, model, secrets or devices, and have
+    the default limit of processes.
     """
     if bool(mode) == bool(argv):
         raise typer.BadParameter("give either serve, or a program after --")

@@ -31,7 +31,7 @@ class Agent:
     Attributes:
         modes: One of these arguments makes it work without a terminal.
         resume: The arguments that continue the last session.
-        other_sessions: With one of these arguments, the last session may not be the command's.
+        obstacles: With one of these arguments, the command cannot go on as it has begun.
         sessions: The directory of its sessions, as a shell expands it.
         call: The pattern of a tool call in a session.
         result: The pattern of a tool's result.
@@ -39,7 +39,7 @@ class Agent:
 
     modes: tuple[str, ...]
     resume: tuple[str, ...]
-    other_sessions: tuple[str, ...]
+    obstacles: tuple[str, ...]
     sessions: str
     call: str
     result: str
@@ -50,7 +50,12 @@ AGENTS: Final = {
     "codex": Agent(
         modes=("exec",),
         resume=("resume", "--last"),
-        other_sessions=("resume", "fork", "review", "--ephemeral"),
+        obstacles=(
+            # The last session may not be the command's.
+            *("resume", "fork", "review", "--ephemeral", "--worktree"),
+            # Codex would take "resume" for another image.
+            *("-i", "--image"),
+        ),
         sessions="${CODEX_HOME:-$HOME/.codex}/sessions",
         call='"type":"(function|custom_tool)_call"',
         result='"type":"(function|custom_tool)_call_output"',
@@ -58,9 +63,12 @@ AGENTS: Final = {
     "claude": Agent(
         modes=("-p", "--print"),
         resume=("--continue",),
-        other_sessions=(
-            *("-r", "--resume", "--session-id"),
+        obstacles=(
+            # The last session may not be the command's.
+            *("-r", "--resume", "--session-id", "-w", "--worktree"),
             *("--fork-session", "--no-session-persistence"),
+            # The continued session would get the whole budget again.
+            *("--max-turns", "--max-budget-usd"),
         ),
         sessions="${CLAUDE_CONFIG_DIR:-$HOME/.claude}/projects",
         call='"type":"tool_use"',
@@ -84,7 +92,7 @@ def find_resumption(argv: Sequence[str]) -> Resumption | None:
         return None
     has_resume = set(agent.resume) <= set(argv)
     names = {it.partition("=")[0] for it in argv if not (has_resume and it in agent.resume)}
-    if names & set(agent.other_sessions):
+    if names & set(agent.obstacles):
         return None
     return Resumption(agent, [*argv, *(() if has_resume else agent.resume), "--", CONTINUE])
 

@@ -15,7 +15,7 @@ from typing_extensions import Unpack
 from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.connection import Connection, complete, send_known_recoveries
-from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec, kill_if_started
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec, kill_if_started, never_repeat
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
@@ -297,19 +297,26 @@ class AsyncSandbox(HintsMixin):
         """
         if isinstance(command, str) or (resumption := find_resumption(command)) is None:
             raise InvalidArgumentError(
-                'command: use a list that begins with "codex", "exec" or "claude", "-p", and '
-                "names no session; run other commands with exec",
+                'command: use a list that begins with "codex", "exec" or "claude", "-p", without '
+                "options for a session, a worktree, an image or a budget; run other commands "
+                "with exec",
                 field="command",
             )
-        run = partial(self.exec, cwd=cwd, env=env, user=user)
-        return await run_resuming(
-            resumption.agent,
-            lambda resumes: run(
-                resumption.argv if resumes else [*command, "--", prompt], resumes=resumes
-            ),
-            partial(run, helper=True),
-            self.history,
-        )
+
+        async def run(resumes: bool) -> Result:
+            argv = resumption.argv if resumes else [*command, "--", prompt]
+            async with self.start_exec(
+                argv, cwd=cwd, env=env, user=user, on_disconnect="kill", resumes=resumes
+            ) as process:
+                # The node does not notice a request to another address than that of `model`.
+                if self._sandbox.spec.repeat_with_network:
+                    never_repeat(process)
+                result = await process.wait()
+            check_cluster_faults(result)
+            return result
+
+        run_helper = partial(self.exec, cwd=cwd, env=env, user=user, helper=True)
+        return await run_resuming(resumption.agent, run, run_helper, self.history)
 
     @awaitable_context_manager
     async def start_exec(

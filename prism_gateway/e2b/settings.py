@@ -29,6 +29,7 @@ class Settings:
         image_key: Key of the metadata whose value is the image of a new sandbox; empty if there is
             none.
         history_s: The option `history` of new sandboxes; None means its default.
+        model: The option `model` of new sandboxes; empty if there is none.
     """
 
     access: Access
@@ -38,3 +39,4 @@ class Settings:
     has_internet: bool
     image_key: str = ""
     history_s: float | None = None
+    model: str = ""

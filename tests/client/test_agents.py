@@ -49,6 +49,13 @@ def test_a_command_without_a_session_of_its_own_is_not_continued(command: str) -
     assert find_resumption(command.split()) is None
 
 
+@pytest.mark.parametrize(
+    "command", ["codex exec -i a.png", "claude -p --max-turns 9", "claude -p --max-budget-usd=1"]
+)
+def test_a_command_that_would_go_on_differently_is_not_continued(command: str) -> None:
+    assert find_resumption(command.split()) is None
+
+
 async def _run(entries: list[tuple[int, str]], *, resumable: str = "true", losses: int = 1) -> Any:
     """Lose an agent whose last two requests were at the seconds 10 and 20. Return its runs."""
     runs = []

@@ -1,17 +1,22 @@
-"""Runs the program of docs/guides/agent-inside.md with the real Claude Code."""
+"""Runs the programs of docs/guides/agent-inside.md and the README with the real Claude Code."""
 
 import asyncio
 import json
+import os
 import re
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
 from tests import needs
 from tests.downloads.coding_agents import models, packages
+from tests.integration.replication import replicated
 from tests.rigs.cluster import Cluster
-from tests.rigs.programs import environment, run_program
+from tests.rigs.downloads import run_world
+from tests.rigs.programs import ROOT, environment, run_program
+from tests.rigs.waiting import until
 
 pytestmark = needs.sandboxes
 
@@ -55,3 +60,42 @@ async def test_claude_code_reaches_a_model_here_and_marks_each_tool_call(tmp_pat
     assert re.findall(r"^\+\w.*", read, re.MULTILINE) == []
     assert re.findall(r"^\+\w.*", edit, re.MULTILINE) == ["+exports.add = (a, b) => a + b;"]
     assert re.findall(r"^\+\w.*", bash, re.MULTILINE) == ["+failed"]
+
+
+@pytest.mark.timeout(600)
+async def test_the_agent_of_the_readme_goes_on_after_a_crash(tmp_path: Path) -> None:
+    page = (ROOT / "README.md").read_text()
+    (example,) = re.findall(r"^  ```python\n(.*?)^  ```$", page, re.MULTILINE | re.DOTALL)
+    assert len(example.splitlines()) <= 10
+    program = "from prism_client import Sandbox\n" + textwrap.dedent(example)
+    program = program.replace('"coding-agents"', 'snapshot="claude"')
+    host = "api.anthropic.com"
+    async with (
+        run_world(tmp_path, hosts=[host], module=models.__name__) as world,
+        asyncio.TaskGroup() as tasks,
+    ):
+        await world.add_node("one")
+        await world.add_node("two")
+        await world.prism.secrets.create("ANTHROPIC_API_KEY", "sk-of-the-owner", hosts=[host])
+        env = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
+        async with world.prism.create(env=env) as sandbox:
+            await sandbox.files.write("/claude.tgz", packages.claude_program().read_bytes())
+            await sandbox.files.write("calc.js", "exports.add = (a, b) => a - b;\n")
+            await sandbox.exec(_INSTALL, check=True)
+            await sandbox.snapshot("claude")
+        os.mkfifo(gate := world.directory / "gate")
+        env = {**environment(), "PRISM_API": world.api}
+        running = tasks.create_task(
+            asyncio.to_thread(run_program, sys.executable, "-c", program, env=env, timeout_s=400)
+        )
+        # The answer to the third request waits at the gate.
+        await until(lambda: running.done() or len(world.requests("/v1/")) == 3, timeout_s=300)
+        (info,) = await world.prism.sandboxes()
+        await replicated(world.prism, await world.prism.connect(info.id))
+        await world.agents[info.node].kill()
+        gate.unlink()
+        await running
+        (history,) = await world.prism.histories.list()
+        assert history.resumed_recoveries == 1
+        # Three tool calls, the last answer, and one repeated request.
+        assert len(world.requests("/v1/messages")) == 5

@@ -95,6 +95,11 @@ async def create(
         options["snapshot"] = snapshot
     if settings.history_s is not None:
         options["history"] = settings.history_s
+    if settings.model:
+        options["model"] = settings.model
+    if record.metadata.get("runtime") == "verifiers":
+        # Its agents run inside, so a repeated command would begin a whole episode again.
+        options["repeat_with_network"] = False
     options["volumes"] = volumes = await _find_volumes(connection, fields)
     options["ttl"] = min(timeout_s + (record.retention_s if record.pause_s else 0), TTL_S_MAX)
     request, _ = await new_request(connection, image, options)

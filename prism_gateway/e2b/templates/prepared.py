@@ -34,7 +34,7 @@ def prepared_name(program: TemplateSettings, spec: pb.SandboxSpec) -> str:
     """Return the name of the snapshot for the sandboxes with a spec; empty if they get none."""
     if not program.has_start or spec.volumes:
         return ""
-    machine = pb.SandboxSpec(limits=spec.limits, network=spec.network)
+    machine = pb.SandboxSpec(limits=spec.limits, network=spec.network, model=spec.model)
     content = program.digest.encode() + machine.SerializeToString(deterministic=True)
     return PREPARED + hashlib.sha256(content).hexdigest()[:32]
 
@@ -61,6 +61,7 @@ async def prepare(
             image=first.spec.image,
             limits=first.spec.limits,
             network=first.spec.network,
+            model=first.spec.model,
             ttl=to_duration(_SOURCE_TTL_S),
             history=to_duration(0),
         )
