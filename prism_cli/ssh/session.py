@@ -23,6 +23,7 @@ from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
+from prism_contract.numerals import parse_integer
 
 #: As with sshd, a shell runs the command, with USER, LOGNAME and SHELL set. It is not a login
 #: shell, because /etc/profile of many images replaces the PATH that the image sets.
@@ -99,9 +100,9 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     async def readline(self, datatype: int | None) -> bytes:
         """Read a line. Pass on the mode in a request of `scp -O`, which asyncssh would drop."""
-        line = await super().readline(datatype)
+        line: bytes = await super().readline(datatype)
         if self._file_server is not None and (entry := _SCP_ENTRY.match(line)):
-            self._file_server.scp_mode = int(entry[1], 8)
+            self._file_server.scp_mode = parse_integer(entry[1], base=8)
         return line
 
     def subsystem_requested(self, subsystem: str) -> bool:

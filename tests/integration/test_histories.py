@@ -371,6 +371,7 @@ async def test_what_was_answered_survives_the_node_and_the_old_copy_ends(
         assert [each.kind for each in steps] == ["start", "command", "start", "notice", "command"]
         assert steps[2].reason == "SANDBOX_RESTORED"
         assert steps[2].message.startswith("went on from step 1, because its node")
+        assert steps[3].command == f"echo 2 >> a; sleep {mark}"
 
         # The old copy has more in its file. It has ended by itself, and its node adds no step.
         programs = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
@@ -378,7 +379,7 @@ async def test_what_was_answered_survives_the_node_and_the_old_copy_ends(
         await lost.start()
         wait_for("the old copy is gone", lambda: not any(lost.data_dir.glob("sandboxes/sb-*")))
         assert (await sandbox.exec("cat a")).stdout == "1\n"
-        assert [it.command for it in await sandbox.history()][3:] == ["", "cat a", "cat a"]
+        assert [it.command for it in await sandbox.history()][4:] == ["cat a", "cat a"]
 
 
 @pytest.mark.timeout(900)
