@@ -86,7 +86,7 @@ async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
 
         def check(said: str) -> None:
             print(said)
-            assert "in memory are gone: `lost`" in said
+            assert "in memory are gone: `/dev/shm/lost`" in said
 
         for line, status in (("exec web touch a", 125), (f"cp {file} web:a", 1)):
             move()
