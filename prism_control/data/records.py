@@ -181,7 +181,7 @@ async def announce(api: ApiContext, rows: Sequence[SavedRow]) -> None:
     """Trigger the replication of new objects, and wait until their first replica is reported."""
     catalogue = api.machine().catalogue
     for row in filter(None, (catalogue.rows.get(each.reference) for each in rows)):
-        api.memory.new_rows.update((row.reference, row.parent))
+        api.memory.new_rows.update((row.reference, row.parent, *row.pins))
     # The new objects may have replaced older images, which are now garbage.
     api.memory.has_garbage.set()
     await drop_tags(api, rows)
@@ -283,7 +283,8 @@ def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
     is_stored = bool(machine.catalogue.store_of(row))
     if is_stored:
         reachable += 1
-    return image_pb2.Redundancy(wanted=row.copies, reachable=reachable, in_object_store=is_stored)
+    wanted = machine.catalogue.needs.copies_of(row)
+    return image_pb2.Redundancy(wanted=wanted, reachable=reachable, in_object_store=is_stored)
 
 
 async def ask_for_copy(

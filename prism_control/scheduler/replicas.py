@@ -132,7 +132,8 @@ class ReplicaPlanner:
     An object needs another replica on a node if it has fewer than `copies` replicas on staying
     nodes; the object store counts as one. It also needs one if only idle nodes of node groups have
     it, because these can stop when a node outside the groups has it. Each durable object is
-    uploaded to the object store, after its parent.
+    uploaded to the object store, after its parent. An object inherits `copies` and durability from
+    the objects that need it.
     """
 
     def __init__(self) -> None:
@@ -412,18 +413,19 @@ def _is_missing(machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
     if row.kind is Kind.STEP or not nodes.stores or catalogue.store_of(row) in nodes.stores:
         return False
     users = chain((row,), catalogue.children(row))
-    return any(each.is_durable or catalogue.is_kept_for_history(each) for each in users)
+    return any(catalogue.needs.is_durable(it) or catalogue.is_kept_for_history(it) for it in users)
 
 
 def _copies_of(catalogue: Catalogue, row: SavedRow) -> int:
-    return max(row.copies, 2) if catalogue.is_kept_for_history(row) else row.copies
+    copies = catalogue.needs.copies_of(row)
+    return max(copies, 2) if catalogue.is_kept_for_history(row) else copies
 
 
 def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
     if row.kind is Kind.STEP:  # its log has replicas
         return False
     is_cache = row.origin or row.kind is Kind.BUILD_CACHE
-    if is_cache and not machine.catalogue.is_kept_for_history(row):
+    if is_cache and not machine.catalogue.is_needed(row):
         return False
     copies = _copies_of(machine.catalogue, row)
     staying = nodes.staying.intersection(machine.catalogue.holders(row))

@@ -23,6 +23,7 @@ from prism_contract.image_names import (
 )
 from prism_contract.limits import MIB
 from prism_control.state.amounts import AmountCounters
+from prism_control.state.needs import Needs
 from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import (
     SANDBOX_OWNED_KINDS,
@@ -87,6 +88,7 @@ class Catalogue:
 
         # Derived.
         self.amounts = AmountCounters(self)
+        self.needs = Needs(self.rows)
         #: The references by the names that point to them.
         self._names: dict[str, str] = {}
         #: By reference: the number of sandboxes, leases and mounts of snapshots that refer to it.
@@ -269,6 +271,10 @@ class Catalogue:
 
     # ── Replicas ─────────────────────────────────────────────────────────────────────────────
 
+    def is_needed(self, row: SavedRow) -> bool:
+        """Return whether a history or another object needs replicas of `row`, even of a cache."""
+        return self.is_kept_for_history(row) or self.needs.is_needed(row)
+
     def reported(self, node_id: str) -> Mapping[str, ReportedObject]:
         """Return the inventory of a node, by reference."""
         return self._reports.get(node_id, {})
@@ -339,13 +345,6 @@ class Catalogue:
 
     def add(self, row: SavedRow) -> None:
         """Add an object. If an older object has the same name, the older one loses the name."""
-        self._insert(row)
-        for reference in row.pins:
-            # Otherwise a mounted object could have fewer replicas than its user.
-            if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
-                self._put(replace(mounted, copies=row.copies))
-
-    def _insert(self, row: SavedRow) -> None:
         self._put(row)
         self._count(row, 1)
         self._by_id.setdefault((row.owner, row.id), {})[row.reference] = None
@@ -438,6 +437,7 @@ class Catalogue:
         self._bytes[row.owner] += sign * row.row_bytes
         self._all_bytes += sign * row.row_bytes
         self.amounts.count_row(row, sign)
+        self.needs.count_row(row, sign)
 
     def set_report(
         self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
@@ -495,7 +495,7 @@ class Catalogue:
     ) -> None:
         """Fill an empty catalogue. The caller adds the pins of sandboxes afterwards."""
         for row in rows:
-            self._insert(row)
+            self.add(row)
         for lease in leases:
             self.keep_mounted(lease, lease.mounted)
             self.pin(lease.pin)

@@ -59,7 +59,8 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         id: The id that clients see: the digest of the image, or the id of the snapshot.
         content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
         node_id: The node that had the first replica.
-        copies: How many replicas it should have.
+        copies: How many replicas it should have. Objects that need it can ask for more; see
+            `state.needs`.
         origin: The region in which the object was created, if that is another region. Then the
             object is only a cached copy here.
         expire_ms: When its name is removed; 0 means never.

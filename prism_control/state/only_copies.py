@@ -106,7 +106,7 @@ class OnlyCopies:
             and self._pinning_nodes.get(row.reference, set()) - {node_id, *others}
         )
         is_stored = catalogue.store_of(row) in self._stores
-        is_spare = (row.is_cache or is_covered) and not catalogue.is_kept_for_history(row)
+        is_spare = (row.is_cache or is_covered) and not catalogue.is_needed(row)
         if is_stored or is_spare or not self._staying.isdisjoint(others):
             return None
         text = _describe(row.name) + ("" if row.is_named else " (still in use)")

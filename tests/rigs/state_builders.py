@@ -267,8 +267,8 @@ def _check_objects(machine: Machine, sandboxes: Iterable[SandboxRow]) -> None:
     catalogue = machine.catalogue
     pins = {each for row in sandboxes for each in pins_of(row)}
     pins |= {lease.pin for lease in catalogue.leases.values()}
-    keepers = (*catalogue.leases.values(), *catalogue.rows.values())
-    pins |= {reference for each in keepers for reference in each.mounted}
+    pins |= {reference for lease in catalogue.leases.values() for reference in lease.mounted}
+    pins |= {reference for row in catalogue.rows.values() for reference in row.pins}
     histories = machine.histories
     pins |= {it for row in histories.rows.values() for it in (row.base, row.origin[1], *row.pins)}
     pins |= {it.pin for log in histories.logs.rows.values() for it in log.images}

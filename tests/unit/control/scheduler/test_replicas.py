@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from prism_contract.downloads import version_name
 from prism_control.data.recordings import by_recording, heads
+from prism_control.data.records import redundancy
 from prism_control.scheduler.replicas import (
     ReplicaPlanner,
     ReplicaTask,
@@ -24,7 +25,7 @@ from prism_control.state.objects import (
     SavedRow,
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject
-from tests.rigs.state_builders import register
+from tests.rigs.state_builders import register, restored
 from tests.unit.control.scaling.fleet import ENDING, WANTED, Fleet, group
 from tests.unit.control.scheduler.harness import LABELS
 
@@ -175,6 +176,59 @@ def test_a_copy_from_another_region_gets_no_second_one():
     assert cluster.settle() == []
 
 
+@pytest.mark.parametrize("is_mounted", [True, False])
+@pytest.mark.parametrize("values", [{"origin": "west"}, {"kind": Kind.BUILD_CACHE}, {}])
+def test_an_image_has_as_many_replicas_as_the_snapshot_that_needs_it(values, is_mounted):
+    cluster = Nodes("a", "b", "c")
+    image = cluster.save("data:1", "a", copies=1, **values)
+    use = {"mounted": (image.reference,)} if is_mounted else {"parent": image.reference}
+    cluster.save(READY, "a", "b", "c", copies=3, **use)
+    assert sorted(cluster.settle()) == ["b", "c"]
+    assert redundancy(cluster.machine, image).wanted == 3
+
+
+def test_a_copy_from_another_region_is_a_cache_again_after_its_last_snapshot():
+    cluster = Nodes("a", "b")
+    image = cluster.save("data:1", "a", copies=1, origin="west")
+    node = cluster.machine.find_node("a")
+    for name in ("snapshot://first", "snapshot://second"):
+        cluster.save(name, "a", "b", mounted=(image.reference,))
+    for name in ("snapshot://first", "snapshot://second"):
+        assert restored(cluster.machine).only_copies().on(node) == ["image data:1"]
+        cluster.driver.remove(cluster.machine.catalogue.named(name))
+    assert cluster.machine.only_copies().on(node) == []
+    assert cluster.settle() == []
+
+
+def test_a_drain_moves_the_copy_from_another_region_that_a_snapshot_mounts():
+    cluster = Nodes("a", "b")
+    image = cluster.save("data:1", "a", copies=1, origin="west")
+    cluster.save(READY, "b", copies=1, mounted=(image.reference,))
+    cluster.run(c.DrainNode("a", 0))
+    assert count_moving(cluster.machine)["a"] == 1
+    assert cluster.settle() == ["b"]
+
+
+def test_the_objects_below_a_mounted_step_have_as_many_replicas_as_the_snapshot():
+    cluster = Nodes("a", "b")
+    catalogue = cluster.machine.catalogue
+    catalogue.count_step = lambda _row, _sign: None  # this step has no log
+    first = cluster.save("snapshot://first", "a", copies=1, origin="west", base="sha256:1")
+    cluster.driver.hold("a", first.parent)
+    step = replace(first, reference=f"{first.reference}0", name="snapshot://step", origin="")
+    catalogue.add(replace(step, kind=Kind.STEP, expire_ms=1, base=first.reference))
+    assert cluster.settle() == []
+    cluster.save(READY, "a", "b", mounted=(step.reference,))
+    assert {task.row.reference for task in cluster.plan()} == {first.reference, first.parent}
+
+
+def test_a_pulled_base_is_copied_only_with_its_snapshot():
+    cluster = Nodes("a", "b", "c")
+    row = cluster.save(READY, "a", base="sha256:1")
+    cluster.driver.hold("a", row.parent)
+    assert [task.row for task in cluster.plan()] == [row]
+
+
 def test_the_next_snapshot_of_a_sandbox_goes_where_the_previous_one_is():
     cluster = Nodes("a", "b", "c")
     first = cluster.save(READY, "a", "c")
@@ -209,6 +263,18 @@ def test_the_store_gets_the_pulled_image_of_a_snapshot_before_the_snapshot():
     for task in (ReplicaTask(base, "a"), ReplicaTask(base, "a", "s"), ReplicaTask(row, "a", "s")):
         assert cluster.plan() == [task]
         cluster.finish(task)
+
+
+@pytest.mark.parametrize(("kind", "store"), [(Kind.SNAPSHOT, "s"), (Kind.TEMPLATE, "")])
+def test_the_store_gets_what_a_durable_snapshot_mounts_from_another_region(kind, store):
+    cluster = cluster_with(a="s")
+    catalogue = cluster.machine.catalogue
+    data = cluster.save("snapshot://data", "a", copies=1, origin="west", base="sha256:1")
+    cluster.driver.hold("a", data.parent)
+    cluster.save(READY, "a", kind=kind, expire_ms=2**50, mounted=(data.reference,))
+    cluster.settle()
+    assert catalogue.store_of(catalogue.rows[data.parent]) == store
+    assert catalogue.store_of(data) == store
 
 
 def test_after_a_failed_upload_the_next_node_tries_it_and_each_waits_ever_longer():

@@ -43,7 +43,7 @@ def test_a_snapshot_keeps_what_its_sandbox_had_mounted() -> None:
     delete(state, "s1")
     restored(state.machine)
     state.run(save)
-    assert restored(state.machine).catalogue.rows[data.reference].copies == 2
+    assert restored(state.machine).catalogue.needs.copies_of(data) == 2
     assert mount(state, "by-name", data.name) == ()
     assert mount(state, "copy", data.name, data.id) == (data.reference,)
     delete(state, "copy")
@@ -56,7 +56,8 @@ def test_a_restart_does_not_change_the_replicas_that_a_chain_of_mounts_should_ha
     data = state.save("snapshot://data")
     middle = state.save("snapshot://middle", mounted=(data.reference,))
     state.save("snapshot://top", mounted=(middle.reference,), copies=2)
-    assert restored(state.machine).catalogue.rows == state.machine.catalogue.rows
+    for machine in (state.machine, restored(state.machine)):
+        assert machine.catalogue.needs.copies_of(data) == 2
 
 
 def test_a_digest_finds_nothing_under_another_name_or_of_another_project() -> None:
