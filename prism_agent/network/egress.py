@@ -338,14 +338,33 @@ class NetworkManager:
 
         Raises:
             OSError: The rules could not be changed. Until the next attempt, the sandbox may reach
-                nothing.
+                nothing. If the spec is invalid, it reaches only its private network.
         """
+        self.proxied_hosts.resize(record.sandbox_id, spec)
+        try:
+            wanted = _network_from_spec(spec, self._model_networks)
+        except InvalidArgumentError as error:
+            # The new rules may allow less than the old ones, so the old ones must not stay.
+            await self._close(record, cgroup, process)
+            raise OSError(0, f"its network is closed, because of invalid rules: {error}") from None
+        if wanted is not None and wanted.policy is not None:
+            await self._apply(record, wanted.policy, cgroup, process)
+
+    async def _close(self, record: Record, cgroup: str, process: Process | None) -> None:
+        """Remove all rules of a running sandbox, and end its connections through the relay."""
+        active = self._active.get(record.sandbox_id)
+        if active is not None and active.policy is not None:
+            await self._apply(record, Policy(downloads=active.policy.downloads), cgroup, process)
+        elif record.device == namespace.DEVICE:
+            # `adopt` could not parse the spec either, and the earlier agent's relay still runs.
+            await run_in_thread(relay_process.end, self._journal.directory(record.sandbox_id))
+
+    async def _apply(
+        self, record: Record, wanted: Policy, cgroup: str, process: Process | None
+    ) -> None:
+        """Put a policy into effect; see `update`."""
         sandbox_id = record.sandbox_id
-        self.proxied_hosts.resize(sandbox_id, spec)
         active = self._active.get(sandbox_id)
-        wanted = _network_from_spec(spec, self._model_networks)
-        if wanted is None or wanted.policy is None:
-            return
         if (active is None or active.policy is None) and not self.status.ready:
             raise OSError(0, f"this node cannot give sandboxes a network: {self.status.message}")
         if active is None:
@@ -358,14 +377,14 @@ class NetworkManager:
         async with active.lock:
             if self._active.get(sandbox_id) is not active:  # the sandbox has ended meanwhile
                 return
-            if active.is_applied and active.policy == wanted.policy:
+            if active.is_applied and active.policy == wanted:
                 return
             if active.policy is None:
                 await self._prepare_first_relay(record, process)
-            only_adds = await self._extend(sandbox_id, active, wanted.policy)
-            active.policy = wanted.policy
+            only_adds = await self._extend(sandbox_id, active, wanted)
+            active.policy = wanted
             active.is_applied = False
-            self.proxied_hosts.change(sandbox_id, wanted.policy, ends_connections=not only_adds)
+            self.proxied_hosts.change(sandbox_id, wanted, ends_connections=not only_adds)
             if only_adds:
                 rules = active.rules(keeps_open=True)
                 await self._run_inside(sandbox_id, partial(tools.nft, rules))
