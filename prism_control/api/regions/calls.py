@@ -28,7 +28,7 @@ Batch = TypeVar(
 )
 #: Both batch responses have the results in the same field.
 _Results: Final = sandbox_pb2.BatchCreateSandboxesResponse
-#: Size limit of the merged results of deletes, which must fit into a message of 4 MiB.
+#: Size limit of the merged results of a batch, which must fit into a message of 4 MiB.
 _RESULTS_BYTES_MAX: Final = 3 * MIB
 #: The fields of a spec that are left out of larger results, as in the response of a single region.
 _LARGE_FIELDS: Final = (
@@ -151,8 +151,7 @@ class RegionCalls:
         for region, results in zip(parts, await asyncio.gather(*map(serve, parts)), strict=True):
             by_position.update(zip(parts[region], results, strict=True))
         merged = _Results(results=[each for _, each in sorted(by_position.items())])
-        is_delete = isinstance(batch, sandbox_pb2.BatchDeleteSandboxesRequest)
-        if is_delete and merged.ByteSize() > _RESULTS_BYTES_MAX:
+        if merged.ByteSize() > _RESULTS_BYTES_MAX:
             for result in merged.results:
                 if result.HasField("sandbox"):
                     _remove_large_fields(result.sandbox.spec)

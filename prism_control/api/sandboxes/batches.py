@@ -31,8 +31,7 @@ from prism_control.state.results import GangOk, Refused
 from prism_control.state.specs import Gang, Spec, plain_name
 from prism_daemon_base import caller, loop_turns, tracing
 
-#: Size limit of a request. The response repeats each spec with its defaults filled in, and must fit
-#: into a message of 4 MiB.
+#: Size limit of a request. With the request ids that are added, it must fit into a message.
 _REQUEST_BYTES_MAX: Final = 3 * limits.MIB
 #: Size limit of a response. A larger response is sent without the large fields of the specs.
 _RESPONSE_BYTES_MAX: Final = 3 * limits.MIB
@@ -121,7 +120,7 @@ class BatchHandler:
                     outcomes[position] = error
                     if gang and error.reason == NO_SUITABLE_NODE:
                         outcomes = [error if self._is_deleted(it) else it for it in outcomes]
-        return b"".join(await _in_chunks(_encode_outcomes, outcomes))
+        return await _encode_response(outcomes)
 
     async def delete(
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float
@@ -138,11 +137,7 @@ class BatchHandler:
                     outcomes[position] = await self._waiter.wait_deleted(outcome, deadline_s)
                 except PrismError as error:
                     outcomes[position] = error
-        response = b"".join(await _in_chunks(_encode_outcomes, outcomes))
-        if len(response) > _RESPONSE_BYTES_MAX:
-            # The request has only names, but each sandbox may have 64 KiB of environment variables.
-            response = b"".join(await _in_chunks(_encode_short_outcomes, outcomes))
-        return response
+        return await _encode_response(outcomes)
 
     def _is_deleted(self, outcome: _Outcome) -> bool:
         if isinstance(outcome, PrismError):
@@ -303,6 +298,16 @@ def check_batch(
     for one in request.requests:
         if not one.request_id:
             one.request_id = validation.ensure_request_id("")
+
+
+async def _encode_response(outcomes: Sequence[_Outcome]) -> bytes:
+    """Return the encoded response to a batch, which fits into a message."""
+    response = b"".join(await _in_chunks(_encode_outcomes, outcomes))
+    if len(response) > _RESPONSE_BYTES_MAX:
+        # The size of the request does not limit the response. A delete has only names, and a create
+        # does not have the hosts of its secrets.
+        response = b"".join(await _in_chunks(_encode_short_outcomes, outcomes))
+    return response
 
 
 def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:

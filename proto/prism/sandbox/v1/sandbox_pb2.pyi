@@ -1842,7 +1842,10 @@ class BatchCreateSandboxesResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ItemResult]:
-        """One result per request, in the same order."""
+        """One result per request, in the same order. If the response would be larger than 3 MiB, the
+        specs omit `env`, `labels`, `node_selector`, `network`, `start_command`, `mounts`, `volumes`
+        and `secrets`. GetSandbox returns the complete spec.
+        """
 
     def __init__(
         self,

@@ -99,11 +99,12 @@ async def test_near_of_a_fork_may_have_the_prefix_of_the_region(calls: RegionCal
     assert request == pb.ForkSandboxRequest(sandbox="web", name="copy", near="db")
 
 
-async def test_the_results_of_deletes_in_several_regions_fit_into_a_message(calls: RegionCalls):
-    deleted = pb.Sandbox(id="sb-1", spec=pb.SandboxSpec(env={"LARGE": "x" * 60_000}))
-    part = pb.BatchDeleteSandboxesResponse(results=[pb.ItemResult(sandbox=deleted)] * 40)
+@pytest.mark.parametrize("kind", [pb.BatchCreateSandboxesRequest, pb.BatchDeleteSandboxesRequest])
+async def test_the_results_of_several_regions_fit_into_a_message(calls: RegionCalls, kind: type):
+    sandbox = pb.Sandbox(id="sb-1", spec=pb.SandboxSpec(env={"LARGE": "x" * 60_000}))
+    part = pb.BatchDeleteSandboxesResponse(results=[pb.ItemResult(sandbox=sandbox)] * 40)
     serve = AsyncMock(return_value=part.SerializeToString())
-    batch = pb.BatchDeleteSandboxesRequest(requests=[pb.DeleteSandboxRequest()] * 80)
+    batch = kind(requests=[{}] * 80)
     with patch.object(calls, "answer_in_time", serve):
         merged = await calls.spread(Driver().machine, "", batch, [None, "west"] * 40, 60, serve)
     assert len(merged) < 4 * MIB

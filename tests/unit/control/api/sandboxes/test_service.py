@@ -20,6 +20,7 @@ from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands as c
 from prism_control.state.model import NO_SUITABLE_NODE, ObservedState, SandboxState
+from prism_control.state.secrets import SecretRow
 from prism_control.state.specs import OnNodeLoss
 from tests.rigs.leader import CALL, Leader
 from tests.rigs.state_builders import create, report, reports, with_env
@@ -78,6 +79,21 @@ async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_messa
     assert len(call.result()) < MESSAGE_BYTES_MAX
     answer = pb.BatchDeleteSandboxesResponse.FromString(call.result())
     assert [result.sandbox.id for result in answer.results] == keys
+
+
+async def test_the_response_to_a_batch_of_creates_fits_into_a_message() -> None:
+    """The request only names the secret, but each result has all of its hosts."""
+    leader = Leader()
+    hosts = tuple(f"{number}.{'.'.join(['x' * 60] * 4)}.org" for number in range(8))
+    leader.run(c.PutSecret(SecretRow("KEY", "long enough", hosts=hosts)))
+    spec = pb.SandboxSpec(env={"LARGE": "x" * 2500}, secrets=[{"name": "KEY"}])
+    request = pb.BatchCreateSandboxesRequest(requests=[{"spec": spec}] * 1000)
+    answer = await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    size = len(answer)
+    assert size < MESSAGE_BYTES_MAX
+    results = pb.BatchCreateSandboxesResponse.FromString(answer).results
+    assert [result.code for result in results] == [0] * 1000
+    assert len({result.sandbox.id for result in results}) == 1000
 
 
 async def test_a_gang_that_no_nodes_can_run_is_deleted_as_a_whole() -> None:
