@@ -19,10 +19,9 @@ from prism_contract.rpc.channels import (
     ChannelWithMetadata,
     open_without_client_certificate,
 )
+from prism_contract.rpc.connecting import HEAD_START_S, open_connection
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
-#: If an address has not answered after this time, the next one is tried in parallel.
-_HEAD_START_S: Final = 0.25
 #: A channel without calls closes its connection after this time, and opens one when it is needed.
 #: Tracebacks keep a discarded channel alive until Python collects cycles, which can take hours.
 IDLE_TIMEOUT_MS: Final = 20_000
@@ -68,7 +67,7 @@ async def why_unreachable(address: str, timeout_s: float) -> str | None:
             _, writer = await asyncio.open_unix_connection(address[len(SOCKET_PREFIX) :])
         else:
             parsed = parse_address(address, "api")
-            _, writer = await asyncio.open_connection(parsed.host, parsed.port)
+            _, writer = await open_connection(parsed.host, parsed.port)
         writer.close()
 
     try:
@@ -106,7 +105,7 @@ async def first_reachable(
                 attempts[loop.create_task(why_unreachable(address, timeout_s))] = address
             done, _ = await asyncio.wait(
                 attempts,
-                timeout=_HEAD_START_S if waiting else None,
+                timeout=HEAD_START_S if waiting else None,
                 return_when=asyncio.FIRST_COMPLETED,
             )
             for task in done:

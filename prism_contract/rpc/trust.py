@@ -5,7 +5,6 @@ client downloads the authority's certificate over an unverified connection, and 
 fingerprint. Only if they match does it send the token. k3s and Docker Swarm do the same.
 """
 
-import asyncio
 import errno
 import hashlib
 import re
@@ -18,6 +17,7 @@ import grpc
 
 from prism_contract.addresses import parse_address
 from prism_contract.errors import PrismError
+from prism_contract.rpc.connecting import open_connection
 
 #: Each TLS port responds to this HTTP/1 request with the certificate of its certificate authority.
 AUTHORITY_REQUEST: Final = b"GET /ca.pem HTTP/1."
@@ -109,7 +109,7 @@ async def fetch_certificates(address: str) -> ServerCertificates:
     context.verify_mode = ssl.CERT_NONE
     server = parse_address(address, "address")
     try:
-        reader, writer = await asyncio.open_connection(server.host, server.port, ssl=context)
+        reader, writer = await open_connection(server.host, server.port, ssl=context)
     except (ssl.SSLError, ConnectionResetError):
         raise UntrustedError(f"{address} does not use TLS") from None
     try:
