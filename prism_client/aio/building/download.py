@@ -234,7 +234,7 @@ class _Receiver(io.RawIOBase):
         end_s = time.monotonic() + _IDLE_MAX_S
         while time.monotonic() < end_s:
             self._check()
-            with suppress(socket.timeout):  # noqa: UP041 - to tell it from that of asyncio
+            with suppress(socket.timeout):
                 return self._peer.recv_into(buffer)
         raise TimeoutError("timed out")
 
