@@ -30,7 +30,7 @@ Batch = TypeVar(
 _Results: Final = sandbox_pb2.BatchCreateSandboxesResponse
 #: Size limit of the merged results of a batch, which must fit into a message of 4 MiB.
 _RESULTS_BYTES_MAX: Final = 3 * MIB
-#: The fields of a spec that are left out of larger results, as in the response of a single region.
+#: The fields of a spec that are left out of larger results of deletes, as in a single region.
 _LARGE_FIELDS: Final = (
     "env", "start_command", "mounts", "labels", "node_selector", "network", "volumes", "secrets",
 )  # fmt: skip
@@ -152,9 +152,11 @@ class RegionCalls:
             by_position.update(zip(parts[region], results, strict=True))
         merged = _Results(results=[each for _, each in sorted(by_position.items())])
         if merged.ByteSize() > _RESULTS_BYTES_MAX:
+            is_delete = isinstance(batch, sandbox_pb2.BatchDeleteSandboxesRequest)
+            shorten_spec = _remove_large_fields if is_delete else _remove_hosts
             for result in merged.results:
                 if result.HasField("sandbox"):
-                    _remove_large_fields(result.sandbox.spec)
+                    shorten_spec(result.sandbox.spec)
         return merged.SerializeToString()
 
     async def stream(
@@ -210,6 +212,11 @@ class RegionCalls:
             retry_after_s=_RETRY_AFTER_S if may_answer else None,
             metadata={"region": row.name},
         )
+
+
+def _remove_hosts(spec: sandbox_pb2.SandboxSpec) -> None:
+    for use in spec.secrets:
+        use.ClearField("hosts")
 
 
 def _remove_large_fields(spec: Message) -> None:

@@ -33,7 +33,7 @@ from prism_daemon_base import caller, loop_turns, tracing
 
 #: Size limit of a request. With the request ids that are added, it must fit into a message.
 _REQUEST_BYTES_MAX: Final = 3 * limits.MIB
-#: Size limit of a response. A larger response is sent without the large fields of the specs.
+#: Size limit of a response. A larger response is sent without some fields of the specs.
 _RESPONSE_BYTES_MAX: Final = 3 * limits.MIB
 #: Assumed size of a spec that all sandboxes of a gang share.
 _SPEC_BYTES: Final = 4096
@@ -120,7 +120,7 @@ class BatchHandler:
                     outcomes[position] = error
                     if gang and error.reason == NO_SUITABLE_NODE:
                         outcomes = [error if self._is_deleted(it) else it for it in outcomes]
-        return await _encode_response(outcomes)
+        return await _encode_response(outcomes, _without_hosts)
 
     async def delete(
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float
@@ -137,7 +137,7 @@ class BatchHandler:
                     outcomes[position] = await self._waiter.wait_deleted(outcome, deadline_s)
                 except PrismError as error:
                     outcomes[position] = error
-        return await _encode_response(outcomes)
+        return await _encode_response(outcomes, _without_large_fields)
 
     def _is_deleted(self, outcome: _Outcome) -> bool:
         if isinstance(outcome, PrismError):
@@ -300,13 +300,19 @@ def check_batch(
             one.request_id = validation.ensure_request_id("")
 
 
-async def _encode_response(outcomes: Sequence[_Outcome]) -> bytes:
-    """Return the encoded response to a batch, which fits into a message."""
+async def _encode_response(
+    outcomes: Sequence[_Outcome], shorten: Callable[[SandboxRow], SandboxRow]
+) -> bytes:
+    """Return the encoded response to a batch. If it is too large, apply `shorten` to each row."""
+
+    def encode_short(chunk: Sequence[_Outcome]) -> tuple[bytes]:
+        return _encode_outcomes(it if isinstance(it, PrismError) else shorten(it) for it in chunk)
+
     response = b"".join(await _in_chunks(_encode_outcomes, outcomes))
     if len(response) > _RESPONSE_BYTES_MAX:
         # The size of the request does not limit the response. A delete has only names, and a create
         # does not have the hosts of its secrets.
-        response = b"".join(await _in_chunks(_encode_short_outcomes, outcomes))
+        response = b"".join(await _in_chunks(encode_short, outcomes))
     return response
 
 
@@ -315,14 +321,13 @@ def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:
     return (encode_results(map(_encode_error, outcomes)),)
 
 
-def _encode_short_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:
-    """Return the same as `_encode_outcomes`, but without the large fields of the specs."""
-    return _encode_outcomes(
-        [each if isinstance(each, PrismError) else _shorten(each) for each in outcomes]
-    )
+def _without_hosts(row: SandboxRow) -> SandboxRow:
+    """Clients go on to use a new sandbox, so keep all fields that its request has set."""
+    secrets = tuple(replace(use, hosts=()) for use in row.spec.secrets)
+    return replace(row, spec=replace(row.spec, secrets=secrets))
 
 
-def _shorten(row: SandboxRow) -> SandboxRow:
+def _without_large_fields(row: SandboxRow) -> SandboxRow:
     for_agent = sandbox_pb2.SandboxSpec.FromString(row.spec.for_agent)
     for_agent.ClearField("env")
     for_agent.ClearField("start_command")

@@ -1843,8 +1843,7 @@ class BatchCreateSandboxesResponse(_message.Message):
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ItemResult]:
         """One result per request, in the same order. If the response would be larger than 3 MiB, the
-        specs omit `env`, `labels`, `node_selector`, `network`, `start_command`, `mounts`, `volumes`
-        and `secrets`. GetSandbox returns the complete spec.
+        specs omit the `hosts` of their secrets. GetSandbox returns them.
         """
 
     def __init__(

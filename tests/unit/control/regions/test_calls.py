@@ -99,12 +99,24 @@ async def test_near_of_a_fork_may_have_the_prefix_of_the_region(calls: RegionCal
     assert request == pb.ForkSandboxRequest(sandbox="web", name="copy", near="db")
 
 
-@pytest.mark.parametrize("kind", [pb.BatchCreateSandboxesRequest, pb.BatchDeleteSandboxesRequest])
-async def test_the_results_of_several_regions_fit_into_a_message(calls: RegionCalls, kind: type):
+async def test_large_results_of_creates_in_several_regions_omit_only_hosts(calls: RegionCalls):
+    spec = pb.SandboxSpec(labels={"team": "x"}, secrets=[{"name": "KEY"}])
+    result = pb.ItemResult(sandbox={"spec": spec})
+    result.sandbox.spec.secrets[0].hosts.append("x" * 60_000)
+    part = pb.BatchCreateSandboxesResponse(results=[result] * 40)
+    serve = AsyncMock(return_value=part.SerializeToString())
+    batch = pb.BatchCreateSandboxesRequest(requests=[{}] * 80)
+    with patch.object(calls, "answer_in_time", serve):
+        merged = await calls.spread(Driver().machine, "", batch, [None, "west"] * 40, 60, serve)
+    results = pb.BatchCreateSandboxesResponse.FromString(merged).results
+    assert [each.sandbox.spec for each in results] == [spec] * 80
+
+
+async def test_the_results_of_deletes_in_several_regions_fit_into_a_message(calls: RegionCalls):
     sandbox = pb.Sandbox(id="sb-1", spec=pb.SandboxSpec(env={"LARGE": "x" * 60_000}))
     part = pb.BatchDeleteSandboxesResponse(results=[pb.ItemResult(sandbox=sandbox)] * 40)
     serve = AsyncMock(return_value=part.SerializeToString())
-    batch = kind(requests=[{}] * 80)
+    batch = pb.BatchDeleteSandboxesRequest(requests=[{}] * 80)
     with patch.object(calls, "answer_in_time", serve):
         merged = await calls.spread(Driver().machine, "", batch, [None, "west"] * 40, 60, serve)
     assert len(merged) < 4 * MIB

@@ -81,12 +81,15 @@ async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_messa
     assert [result.sandbox.id for result in answer.results] == keys
 
 
-async def test_the_response_to_a_batch_of_creates_fits_into_a_message() -> None:
+async def test_a_large_response_to_creates_omits_only_the_hosts_of_secrets() -> None:
     """The request only names the secret, but each result has all of its hosts."""
     leader = Leader()
     hosts = tuple(f"{number}.{'.'.join(['x' * 60] * 4)}.org" for number in range(8))
     leader.run(c.PutSecret(SecretRow("KEY", "long enough", hosts=hosts)))
     spec = pb.SandboxSpec(env={"LARGE": "x" * 2500}, secrets=[{"name": "KEY"}])
+    spec.labels["team"] = "x"
+    spec.mounts.add(image="data:1", path="/data")
+    spec.start_command.args.append("serve")
     request = pb.BatchCreateSandboxesRequest(requests=[{"spec": spec}] * 1000)
     answer = await leader.sandboxes.BatchCreateSandboxes(request, CALL)
     size = len(answer)
@@ -94,6 +97,10 @@ async def test_the_response_to_a_batch_of_creates_fits_into_a_message() -> None:
     results = pb.BatchCreateSandboxesResponse.FromString(answer).results
     assert [result.code for result in results] == [0] * 1000
     assert len({result.sandbox.id for result in results}) == 1000
+    get = pb.GetSandboxRequest(sandbox=results[0].sandbox.id)
+    expected = (await leader.sandboxes.GetSandbox(get, CALL)).spec
+    expected.secrets[0].ClearField("hosts")
+    assert results[0].sandbox.spec == expected
 
 
 async def test_a_gang_that_no_nodes_can_run_is_deleted_as_a_whole() -> None:
