@@ -155,13 +155,15 @@ class ForkHandler:
         self, request: pb.ForkSandboxRequest, spec: pb.SandboxSpec
     ) -> tuple[list[CreateSandbox], int]:
         """Return a command for each fork, and their size. Raises an InvalidArgumentError."""
-        if (size := spec.ByteSize()) * request.count > _SPECS_BYTES_MAX:
+        create_request = pb.CreateSandboxRequest(spec=spec, near=request.near)
+        # The response has the complete spec, for example with the hosts of the secrets.
+        complete = create_command(create_request, self._api.machine())[0].spec
+        if (size := spec_proto(complete).ByteSize()) * request.count > _SPECS_BYTES_MAX:
             raise InvalidArgumentError(
                 f"count: the spec has {size} bytes, so make at most {_SPECS_BYTES_MAX // size} "
                 "forks in a call",
                 field="count",
             )
-        create_request = pb.CreateSandboxRequest(spec=spec, near=request.near)
         creates = []
         for number, (request_id, fingerprint) in enumerate(_identities(request), 1):
             is_numbered = request.name and request.count > 1

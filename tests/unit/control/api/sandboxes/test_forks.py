@@ -15,13 +15,14 @@ from prism_contract.errors import (
 from prism_contract.image_names import forked_from
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.state.catalogue import Status
-from prism_control.state.commands import CreateGang
+from prism_control.state.commands import CreateGang, PutSecret
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import (
     EndLeases,
 )
 from prism_control.state.projects import Quota, UpdateProject
 from prism_control.state.requests import REQUEST_KEPT_MS
+from prism_control.state.secrets import SecretRow
 from tests.rigs.leader import CALL
 from tests.rigs.state_builders import create, restored
 from tests.unit.control.api.sandboxes.forking import Forking
@@ -48,6 +49,15 @@ async def test_forks_take_two_entries_of_the_log_and_a_repeated_request_gets_the
         with pytest.raises(RequestIdReusedError):
             await leader.fork(request_id="once", name="try", **changed)
     assert len(leader.saved) == 1
+
+
+async def test_the_hosts_of_secrets_count_for_the_size_of_the_response(leader: Forking) -> None:
+    hosts = tuple(f"{number}.{'.'.join(['x' * 60] * 4)}.org" for number in range(8))
+    leader.run(PutSecret(SecretRow("KEY", "long enough", hosts=hosts)))
+    spec = {"env": {"LARGE": "x" * 2500}, "secrets": [{"name": "KEY"}]}
+    with pytest.raises(InvalidArgumentError, match="forks in a call"):
+        await leader.fork(count=1000, spec=spec)
+    assert not leader.saved
 
 
 async def test_a_fork_gets_the_spec_of_the_original_but_not_its_public_ports(
