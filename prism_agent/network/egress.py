@@ -438,7 +438,7 @@ class NetworkManager:
             process: Its first process.
         """
         try:
-            active = _network_from_spec(spec, self._model_networks)
+            active = _network_to_adopt(spec, self._model_networks)
             if active is None:
                 return
             active.cgroup = cgroup
@@ -561,6 +561,23 @@ def _network_from_spec(
     wanted = policy.with_model(wanted, parse_model_url(spec.model), model_networks)
     is_private = spec.network.HasField("private")
     return _ActiveNetwork(wanted, is_private) if wanted is not None or is_private else None
+
+
+def _network_to_adopt(
+    spec: sandbox_pb2.SandboxSpec, model_networks: Sequence[Network]
+) -> _ActiveNetwork | None:
+    """Like `_network_from_spec`, but if the rules are invalid, return the network without them.
+
+    An update only replaces rules. It would not restore the private network or the proxy.
+    """
+    try:
+        return _network_from_spec(spec, model_networks)
+    except InvalidArgumentError:
+        without_rules = sandbox_pb2.SandboxSpec()
+        without_rules.CopyFrom(spec)
+        without_rules.network.ClearField("allow")
+        without_rules.network.ClearField("allow_dns")
+        return _network_from_spec(without_rules, model_networks)
 
 
 def _unsupported_reason() -> str | None:

@@ -61,12 +61,38 @@ async def test_invalid_rules_close_the_network_until_valid_ones_arrive(
     assert ALLOWED in kernel.configure.call_args.args[0]
 
 
-async def test_invalid_rules_end_the_relay_of_an_earlier_agent(
+async def test_an_invalid_spec_ends_the_relay_of_an_earlier_agent(
     networks: NetworkManager, kernel: Mock
 ) -> None:
     record = Record.unassigned("sb-1", "", "vm")
     record.device = egress.namespace.DEVICE
-    await networks.adopt(record, spec_with(UNKNOWN_PROTOCOL), "", None)
-    with pytest.raises(OSError, match="upgrade prism-agent"):
-        await networks.update(record, spec_with(UNKNOWN_PROTOCOL), "", None)
+    spec = spec_with()
+    spec.model = "unknown://model"
+    await networks.adopt(record, spec, "", None)
+    with pytest.raises(OSError, match="its network is closed"):
+        await networks.update(record, spec, "", None)
     kernel.end_relay.assert_called_once()
+
+
+async def test_a_restart_with_invalid_rules_keeps_the_private_network(
+    networks: NetworkManager, kernel: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mount(path: Path, _process: object) -> None:
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+
+    monkeypatch.setattr(egress.namespace, "mount_existing", mount)
+    monkeypatch.setattr(networks, "private_networks", Mock())
+    record = Record.unassigned("sb-1", "", "vm")
+    record.device = egress.namespace.DEVICE
+    invalid = spec_with(UNKNOWN_PROTOCOL)
+    valid = spec_with()
+    invalid.network.private.name = valid.network.private.name = "team"
+    await networks.adopt(record, invalid, "", Mock())
+    with pytest.raises(OSError, match="upgrade prism-agent"):
+        await networks.update(record, invalid, "", Mock())
+    assert ALLOWED not in kernel.configure.call_args.args[0]
+    await networks.update(record, valid, "", Mock())
+    assert ALLOWED in kernel.configure.call_args.args[0]
+    assert str(egress.PEER_ADDRESSES) in kernel.configure.call_args.args[0]
+    networks.private_networks.restore.assert_called_once()
