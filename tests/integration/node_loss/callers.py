@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from http.client import IncompleteRead
 from typing import Any
 
 from prism_client import AsyncSandbox, PrismError
@@ -101,7 +102,11 @@ class Rest:
     stream = run
 
     async def read(self, path: str) -> str:
-        return await self._request("GET", f"files?path={path}")
+        try:
+            return await self._request("GET", f"files?path={path}")
+        except IncompleteRead:
+            # After its status, a download can fail only by breaking off. That is not a report.
+            raise PrismError("the download broke off", metadata={"origin": "cluster"}) from None
 
     async def move(self, source: str, target: str) -> None:
         await self._request("POST", "files:move", {"sourcePath": source, "targetPath": target})
