@@ -193,13 +193,17 @@ volumes: {{shared: }}
 
 
 def test_network_of_a_task_becomes_rules_of_the_sandbox() -> None:
-    def options(mode: NetworkMode, *hosts: str) -> dict[str, object]:
-        return dict(network_options(NetworkPolicy(network_mode=mode, allowed_hosts=list(hosts))))
+    def options(mode: NetworkMode, *hosts: str, model: str = "") -> dict[str, object]:
+        policy = NetworkPolicy(network_mode=mode, allowed_hosts=list(hosts))
+        return dict(network_options(policy, model, added=()))
 
     assert options(NetworkMode.NO_NETWORK) == {"allow": [], "allow_dns": []}
     assert options(NetworkMode.PUBLIC) == {"allow": ["0.0.0.0/0", "::/0"], "allow_dns": ["*"]}
     hosts = ["pypi.org", "*.example.org", "192.0.2.1", "198.51.100.0/24", "2001:db8::/32"]
     assert options(NetworkMode.ALLOWLIST, *hosts) == {"allow": hosts[2:], "allow_dns": hosts[:2]}
+    # A rule for the host of the model would open all its ports.
+    only_model = options(NetworkMode.ALLOWLIST, "192.0.2.1", model="http://192.0.2.1:8000/v1")
+    assert only_model == {"allow": [], "allow_dns": []}
 
 
 def test_a_job_records_the_steps_of_its_trials(tmp_path: Path) -> None:
