@@ -141,7 +141,7 @@ sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SE
 	$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
 	$(BIN)/python -m tests.sim.data --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
 
-explore: install-dev ## Check the gate of restorable sandboxes in all orders of events. Takes about half an hour.
+explore: install-dev ## Check the gate of restorable sandboxes in all orders of events. Takes about an hour.
 	$(BIN)/python -m tests.sim.gate
 
 nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
