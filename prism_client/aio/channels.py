@@ -19,7 +19,7 @@ from prism_contract.rpc.channels import (
     ChannelWithMetadata,
     open_without_client_certificate,
 )
-from prism_contract.rpc.connecting import HEAD_START_S, open_connection
+from prism_contract.rpc.connecting import first_success, open_connection
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
 #: A channel without calls closes its connection after this time, and opens one when it is needed.
@@ -87,38 +87,24 @@ async def first_reachable(
 ) -> str:
     """Return the address that accepts a connection first; empty if none does.
 
-    Each address gets a head start before the next one is tried in parallel, as in RFC 8305. So a
-    machine that is switched off does not use up the whole timeout.
+    The attempts overlap, so a machine that is switched off does not use up the whole timeout.
 
     Args:
         addresses: The addresses in order of preference.
         timeout_s: Timeout for each address.
         problems: Gets the reason for each address that has failed.
     """
-    loop = asyncio.get_running_loop()
-    waiting = list(addresses)
-    attempts: dict[asyncio.Task[str | None], str] = {}
+
+    async def probe(address: str) -> str:
+        if (problem := await why_unreachable(address, timeout_s)) is not None:
+            problems[address] = problem
+            raise OSError(problem)
+        return address
+
     try:
-        while waiting or attempts:
-            if waiting:
-                address = waiting.pop(0)
-                attempts[loop.create_task(why_unreachable(address, timeout_s))] = address
-            done, _ = await asyncio.wait(
-                attempts,
-                timeout=HEAD_START_S if waiting else None,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            for task in done:
-                address = attempts.pop(task)
-                if (problem := task.result()) is None:
-                    return address
-                problems[address] = problem
+        return await first_success(addresses, probe)
+    except OSError:
         return ""
-    finally:
-        for task in attempts:
-            task.cancel()
-        if attempts:
-            await asyncio.wait(attempts)
 
 
 async def is_connected(channel: grpc.aio.Channel, timeout_s: float) -> bool:

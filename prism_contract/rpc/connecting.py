@@ -3,11 +3,16 @@
 import asyncio
 import ipaddress
 import socket
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from ssl import SSLContext
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-#: If an address has not answered after this time, the next one is tried in parallel (RFC 8305).
-HEAD_START_S: Final = 0.25
+_Address = TypeVar("_Address")
+_Result = TypeVar("_Result")
+
+#: If an address has not answered after this time, the next one is tried in parallel.
+_HEAD_START_S: Final = 0.25
 
 
 async def open_connection(
@@ -31,17 +36,25 @@ async def open_connection(
     return await asyncio.open_connection(sock=connection, ssl=ssl, server_hostname=name)
 
 
-async def _connect_to_first(host: str, port: int) -> socket.socket:
+async def first_success(
+    addresses: Sequence[_Address], attempt: Callable[[_Address], Coroutine[Any, Any, _Result]]
+) -> _Result:
+    """Return the result of the first attempt that raises no OSError. The others have ended by then.
+
+    Each address gets a head start before the next one is tried in parallel, as in RFC 8305.
+
+    Raises:
+        OSError: There is no address, or this is the last error after all attempts have failed.
+    """
     loop = asyncio.get_running_loop()
-    waiting = list(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-    attempts: set[asyncio.Task[socket.socket]] = set()
-    failure = OSError("the name has no address")
+    waiting = list(addresses)
+    attempts: set[asyncio.Task[_Result]] = set()
+    failure = OSError("there is no address")
     try:
         while waiting or attempts:
             if waiting:
-                family, *_, target = waiting.pop(0)
-                attempts.add(loop.create_task(_connect(family, target)))
-            timeout_s = HEAD_START_S if waiting else None
+                attempts.add(loop.create_task(attempt(waiting.pop(0))))
+            timeout_s = _HEAD_START_S if waiting else None
             done, _ = await asyncio.wait(
                 attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
@@ -55,20 +68,20 @@ async def _connect_to_first(host: str, port: int) -> socket.socket:
     finally:
         for task in attempts:
             task.cancel()
-            task.add_done_callback(_close_result)
+        await asyncio.gather(*attempts, return_exceptions=True)
 
 
-async def _connect(family: int, target: Any) -> socket.socket:
-    connection = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-    try:
-        connection.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(connection, target)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
+async def _connect_to_first(host: str, port: int) -> socket.socket:
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    with ExitStack() as sockets:
 
+        async def connect(entry: tuple[Any, ...]) -> socket.socket:
+            family, kind, *_, target = entry
+            connection = sockets.enter_context(socket.socket(family, kind, socket.IPPROTO_TCP))
+            connection.setblocking(False)
+            await loop.sock_connect(connection, target)
+            return connection
 
-def _close_result(task: asyncio.Task[socket.socket]) -> None:
-    if not task.cancelled() and task.exception() is None:
-        task.result().close()
+        # The block closes all its sockets, so return a duplicate.
+        return (await first_success(found, connect)).dup()

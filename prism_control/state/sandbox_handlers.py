@@ -416,8 +416,8 @@ def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Re
             for row in rows:
                 remove(tables, row, 0, "GANG_REFUSED", message)
             # The volumes that these sandboxes have created are the newest ones.
-            for volume in list(tables.volumes.values())[volume_count:]:
-                tables.drop_volume(volume)
+            while len(tables.volumes) > volume_count:
+                tables.drop_volume(next(reversed(tables.volumes.values())))
             return [result]
         rows.append(result.sandbox)
     return [Ok(row) for row in rows]
