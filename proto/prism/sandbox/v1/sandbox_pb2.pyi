@@ -2614,8 +2614,9 @@ class BatchDeleteSandboxesResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ItemResult]:
-        """One result per request, in the same order. If the response would be larger than a message can
-        be, the specs omit `env`, `labels`, `node_selector`, `network` and `start_command`.
+        """One result per request, in the same order. If the response would be larger than 3 MiB, the
+        specs omit `env`, `labels`, `node_selector`, `network`, `start_command`, `mounts`, `volumes`
+        and `secrets`.
         """
 
     def __init__(
