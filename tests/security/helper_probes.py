@@ -5,7 +5,6 @@ As a program, this takes the place of each helper: python -m MODULE DAEMON DIREC
 
 import contextlib
 import fcntl
-import importlib
 import os
 import resource
 import socket
@@ -98,13 +97,6 @@ def leave_child() -> int:
     os.write(writing, b"x")
     time.sleep(120)  # bounds its life, if nothing kills it
     os._exit(0)
-
-
-@job()
-def import_modules(names: list[str]) -> None:
-    check_allowance(GIB)
-    for name in names:
-        importlib.import_module(name)
 
 
 def main(daemon: str, top: str, port: str) -> None:

@@ -40,7 +40,7 @@ from tests.rigs.image_builder import file, layer
 from tests.rigs.programs import checked, run_program
 from tests.rigs.rights import WITH_MORE_RIGHTS
 from tests.rigs.waiting import wait_for
-from tests.security import helper_probes, linking_chunk_server
+from tests.security import helper_probes, late_imports, linking_chunk_server
 
 pytestmark = needs.root
 
@@ -238,7 +238,14 @@ input()
 def test_a_running_data_worker_can_import_all_jobs() -> None:
     modules = {it.function.__module__ for it in JOBS.values()}
     own = [it for it in modules if it.startswith("prism_agent.")]
-    JobRunner("red").call(helper_probes.import_modules, own)
+    # A new agent: the workers of this process inherit the imports of earlier tests.
+    program = f"""
+from {JobRunner.__module__} import JobRunner
+from {late_imports.__name__} import import_modules
+JobRunner("red").call(import_modules, {own})
+"""
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    subprocess.run([sys.executable, "-c", program], env=environment, check=True)
 
 
 def test_a_proxy_may_read_each_directory_of_authorities(

@@ -61,6 +61,7 @@ RIGHTS: Final = Rights(
         "/proc/self/fd",
         "/proc/self/status",
         "/proc/self/uid_map",
+        "/proc/sys/kernel/random/boot_id",
         "/sys/dev/block",
         "/sys/devices/virtual/block",
     ],
