@@ -136,6 +136,14 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "code.",
 )
 @settings.tls_options
+@click.option(
+    "--api-workers",
+    type=settings.IntegerRange(0, 64),
+    default=None,
+    metavar="N",
+    help="Processes that take the connections of --api, so that more cores serve more creates "
+    "(default: one for each 4 cores, at most 4).",
+)
 @settings.boolean_option(
     "--batching-enabled", True, "Under load, write several requests in one Raft log entry."
 )

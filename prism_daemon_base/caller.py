@@ -215,7 +215,10 @@ def is_local_socket(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
 
 
 def proves_role(context: grpc.aio.ServicerContext[Any, Any], *roles: PeerRole) -> bool:
-    """Return whether the caller's certificate proves one of the roles. Works only with TLS."""
+    """Return whether the caller's certificate proves one of the roles.
+
+    Without TLS, this is true only for calls that a follower has forwarded through the Raft port.
+    """
     names = context.auth_context().get(_NAMES, ())
     return any(role.certified_name.encode() in names for role in roles)
 

@@ -1,8 +1,9 @@
 """Wakes tasks that wait for a change."""
 
 import asyncio
+import contextlib
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 #: Batched waiters that are woken at once. A woken task takes 0.1 ms to check for changes.
@@ -95,6 +96,46 @@ class NextChange:
             self._event = None
 
 
+class KeyWatch:
+    """Collects the notifications of many keys for one task. Get it from `KeyedNotifier.watch`."""
+
+    def __init__(self, watches: dict[str, list["KeyWatch"]]) -> None:
+        self._watches = watches
+        self._keys: set[str] = set()
+        self._changed: set[str] = set()
+        self._arrival: asyncio.Future[None] | None = None
+
+    def add(self, key: str) -> None:
+        """Collect the notifications of a key from now on."""
+        if key not in self._keys:
+            self._keys.add(key)
+            self._watches.setdefault(key, []).append(self)
+
+    async def take(self, end_s: float) -> set[str]:
+        """Return the keys that were notified since the last call; none from loop time `end_s`."""
+        loop = asyncio.get_running_loop()
+        if not self._changed:
+            self._arrival = loop.create_future()
+            timer = loop.call_at(end_s, wake, self._arrival)
+            try:
+                await self._arrival
+            finally:
+                timer.cancel()
+        changed = self._changed
+        self._changed = set()
+        return changed if loop.time() < end_s else set()
+
+    def _notify(self, key: str) -> None:
+        self._changed.add(key)
+        wake(self._arrival)
+
+    def _close(self) -> None:
+        for key in self._keys:
+            (others := self._watches[key]).remove(self)
+            if not others:
+                del self._watches[key]
+
+
 class KeyedNotifier:
     """Wakes the tasks that wait for one key, and no others.
 
@@ -103,9 +144,21 @@ class KeyedNotifier:
 
     def __init__(self) -> None:
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}
+        self._watches: dict[str, list[KeyWatch]] = {}
+
+    @contextlib.contextmanager
+    def watch(self) -> Iterator[KeyWatch]:
+        """Watch several keys during a block."""
+        watch = KeyWatch(self._watches)
+        try:
+            yield watch
+        finally:
+            watch._close()
 
     def notify(self, key: str) -> bool:
         """Wake all tasks that are waiting for a key. Return whether there was one."""
+        for watch in self._watches.get(key, ()):
+            watch._notify(key)
         waiters = self._waiters.pop(key, ())
         for waiter in waiters:
             wake(waiter)
@@ -116,13 +169,13 @@ class KeyedNotifier:
 
         If no task is waiting at all, `keys` is not iterated.
         """
-        if self._waiters:
+        if self._waiters or self._watches:
             for key in keys:
                 self.notify(key)
 
     def notify_all(self) -> None:
         """Wake all tasks, whatever key they are waiting for."""
-        for key in list(self._waiters):
+        for key in (*self._waiters, *self._watches):
             self.notify(key)
 
     async def wait(self, key: str) -> None:

@@ -88,7 +88,7 @@ class AdmissionControl:
         now_s = asyncio.get_running_loop().time()
         cost = _CALL_COST + count * _CREATE_COST
         if not await self._wait(self._clients, cost, project, client, now_s + _WAIT_MAX_S):
-            raise self._refusal()
+            raise self.refusal()
 
     async def admit_deletes(self, count: int, project: str, client: str) -> None:
         """Wait until a batch of deletes may begin. It is never refused."""
@@ -143,7 +143,8 @@ class AdmissionControl:
         if self._spent:
             loop.call_soon(self._next_turn)
 
-    def _refusal(self) -> OverloadedError:
+    def refusal(self) -> OverloadedError:
+        """Return the error for one more refused call."""
         now_s = asyncio.get_running_loop().time()
         next_s = max(self._retry_s + _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
         self._retry_s = min(next_s, now_s + _RETRY_MAX_S)

@@ -261,7 +261,7 @@ class Batcher:
         self._check_open((command,))
         self._check(command)
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._put((PendingRequest(command, size, future),))
+        self._put((PendingRequest(command, size, future),), caller.client.get())
         return await future
 
     async def submit_all(self, group: Sequence[tuple[Command, int]]) -> list[Result | PrismError]:
@@ -285,9 +285,39 @@ class Batcher:
                 checked.append(item)
             except QuotaExceededError as error:
                 item.set_exception(error)
-        self._put(checked)
+        self._put(checked, caller.client.get())
         await waiter.wait()
         return [item.outcome for item in items if item.outcome is not None]
+
+    def submit_each(
+        self, group: Sequence[tuple[Command, int, str]]
+    ) -> list[asyncio.Future[Result]]:
+        """Propose the commands of several callers, and return a future for the result of each.
+
+        A future gets the errors of `submit`. If it is cancelled in time, nothing is proposed.
+
+        Args:
+            group: For each: the command, its approximate encoded size in bytes, and the client.
+        """
+        loop = asyncio.get_running_loop()
+        futures: list[asyncio.Future[Result]] = [loop.create_future() for _ in group]
+        by_client: dict[str, list[PendingRequest]] = {}
+        try:
+            self._check_open([command for command, _, _ in group])
+        except PrismError as error:
+            for future in futures:
+                future.set_exception(error)
+            return futures
+        for (command, size, client), future in zip(group, futures, strict=True):
+            try:
+                self._check(command)
+            except PrismError as error:
+                future.set_exception(error)
+            else:
+                by_client.setdefault(client, []).append(PendingRequest(command, size, future))
+        for client, items in by_client.items():
+            self._put(items, client)
+        return futures
 
     def _check_open(self, wanted: Sequence[Command]) -> None:
         if self._closed is not None:
@@ -306,10 +336,9 @@ class Batcher:
                 retry_after_s=5.0,
             )
 
-    def _put(self, items: Sequence[PendingRequest]) -> None:
-        """Add requests to the queues of their command types."""
+    def _put(self, items: Sequence[PendingRequest], client: str) -> None:
+        """Add a client's requests to the queues of their command types."""
         now = time.monotonic()
-        client = caller.client.get()
         for (kind, node_id), same_kind in groupby(items, key=_kind_of):
             queue = self._queue_of.get(kind, self._others)
             requests = list(same_kind)

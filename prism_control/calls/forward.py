@@ -1,6 +1,7 @@
 """Serves a write on any control node: locally on the leader, otherwise by forwarding it."""
 
 import asyncio
+import contextvars
 import functools
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -22,8 +23,7 @@ from prism_contract.errors import (
     PrismError,
 )
 from prism_contract.rpc.channels import ChannelPool
-from prism_contract.rpc.status import from_rpc_error
-from prism_control.calls.shared_channels import start_call
+from prism_control.transport.forwarding import LeaderStream
 from prism_daemon_base import caller
 from prism_daemon_base.caller import ORIGIN, PROJECT, client
 from prism_daemon_base.grpc_server.deadlines import Deadlines
@@ -67,8 +67,6 @@ NOT_PROPOSED: Final = frozenset(
 _MISSING: Final = frozenset(
     {NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND", "SNAPSHOT_NOT_FOUND"}
 )
-#: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.
-_CONNECTION_LOST: Final = frozenset({"UNAVAILABLE", "CANCELLED"})
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is
 #: smaller than that of `SandboxWaiter`, whose error has more details.
 _DEADLINE_MARGIN_S: Final = 0.02
@@ -84,6 +82,10 @@ class LeaderView(Protocol):
     @property
     def leader_api_address(self) -> str:
         """API address of the leader (host:port); "" if it is unknown or this member leads."""
+
+    @property
+    def leader_raft_address(self) -> str:
+        """The same for its Raft port, to which writes are forwarded."""
 
     @property
     def changed(self) -> Notifier:
@@ -147,13 +149,15 @@ class Forwarder:
 
     Args:
         view: Tells which member is the leader.
-        pool: Channels to other control nodes.
+        pool: Channels to other control nodes, for streams.
     """
 
     def __init__(self, view: LeaderView, pool: ChannelPool) -> None:
         self._view = view
         self._pool = pool
         self._deadlines = Deadlines()
+        self._stream: LeaderStream | None = None
+        self._stream_tasks: set[asyncio.Task[None]] = set()
 
     @property
     def leads(self) -> bool:
@@ -166,6 +170,7 @@ class Forwarder:
         context: grpc.aio.ServicerContext[Request, Response],
         local: Callable[[Request, float], Awaitable[Response]],
         resolve_retry: Callable[[Response | PrismError], Response] = _return_or_raise,
+        begun: Callable[[Request, float], Awaitable[Response]] | None = None,
     ) -> Response:
         """Serve a write, and return its response. A forwarded call returns it as encoded bytes.
 
@@ -177,6 +182,7 @@ class Forwarder:
             local: Serves the request on this member if it leads, within the given seconds.
             resolve_retry: Takes the outcome of an attempt if an earlier attempt may have succeeded,
                 and returns the response or raises the error for the client.
+            begun: Finishes a first attempt that this member has begun while it was the leader.
 
         Raises:
             NotLeaderError: The call was forwarded to this member, which does not lead.
@@ -189,19 +195,22 @@ class Forwarder:
         leader_deadline_s = min(deadline_s, time.monotonic() + _LEADER_WAIT_S)
         metadata = caller.metadata.get() or context.invocation_metadata() or ()
         forwarded = any(key == FORWARDED for key, _ in metadata)
-        if forwarded and not self._view.leads:
+        if forwarded and not self._view.leads and begun is None:
             await wait_for_leader(self._view, min(time_left_s(context), _ELECTED_WAIT_S))
         #: The error of an attempt that may still be committed. Later attempts do not change that.
         unknown: PrismError | None = None
         while (left_s := deadline_s - (started := time.monotonic())) > 0:
             outcome: Response | PrismError | None = None
+            here = begun or (local if self._view.leads else None)
+            begun = None
             try:
-                if self._view.leads:
-                    outcome = await _run_local(self._deadlines, left_s, local(request, left_s))
+                if here is not None:
+                    outcome = await _attempt(self._deadlines, left_s, here(request, left_s))
                 elif forwarded:
                     raise not_leader(self._view)
-                elif address := self._view.leader_api_address:
-                    outcome = await self._forward(request, address, left_s, metadata)
+                elif self._view.leader_api_address:
+                    sent = self._forward(request, left_s, metadata)
+                    outcome = await _attempt(self._deadlines, left_s, sent)
             except PrismError as error:
                 if forwarded or error.reason not in SAFE_TO_RESEND:
                     outcome = _prefer_unknown(error, unknown)
@@ -219,6 +228,8 @@ class Forwarder:
                 await self._wait_for_change(leader_deadline_s)
             else:
                 await wait_for_leader(self._view, leader_deadline_s - time.monotonic())
+        if begun is not None:
+            raise _too_late()
         raise unknown or _no_leader(time.monotonic() >= deadline_s)
 
     async def leader_channel(self, context: Context) -> grpc.aio.Channel | None:
@@ -237,51 +248,50 @@ class Forwarder:
             raise _no_leader(deadline_passed=False)
         return self._pool.get(self._view.leader_api_address)
 
-    async def _forward(
-        self,
-        request: Message,
-        address: str,
-        timeout_s: float,
-        metadata: Iterable[tuple[str, str | bytes]],
-    ) -> Any:
-        channel = self._pool.get(address)
-        send: Any = channel.unary_unary(_method_of(request.DESCRIPTOR))
+    def _forward(self, request: Message, timeout_s: float, metadata: Any) -> Awaitable[Any]:
+        address = self._view.leader_raft_address
+        stream = self._stream
+        if (
+            stream is None
+            or stream.address != address
+            or time.monotonic() > stream.refused_s + _RETRY_PAUSE_S
+        ):
+            stream = self._stream = LeaderStream(address)
+            # It outlives this call, so it must not have the context of this caller.
+            loop = asyncio.get_running_loop()
+            task = loop.create_task(self._run_stream(stream), context=contextvars.Context())
+            self._stream_tasks.add(task)
+            task.add_done_callback(self._stream_tasks.discard)
+        method = _method_of(request.DESCRIPTOR)
         data = request.SerializeToString()
-        call_metadata = forwarded_metadata(metadata)
-        call = start_call(
-            channel, request, lambda: send(data, timeout=timeout_s, metadata=call_metadata)
-        )
-        failure: PrismError
-        async with asyncio.TaskGroup() as tasks:
-            watch = tasks.create_task(self._cancel_when_leader_changes(call, address))
-            try:
-                return await call
-            except grpc.aio.AioRpcError as error:
-                failure = _leader_error(error)
-            except asyncio.CancelledError:
-                if not watch.done():
-                    raise
-                failure = OutcomeUnknownError(
-                    "the leader has changed, and the former leader did not answer: resend the "
-                    "same request_id",
-                    retry_after_s=_RETRY_AFTER_S,
-                )
-            finally:
-                watch.cancel()
-        raise failure
+        return stream.call(method, data, forwarded_metadata(metadata), timeout_s)
 
-    async def _cancel_when_leader_changes(
-        self, call: grpc.aio.UnaryUnaryCall[Any, Any], address: str
-    ) -> None:
-        """Cancel a forwarded call after another member was elected.
+    async def _run_stream(self, stream: LeaderStream) -> None:
+        """Run a stream until another member was elected.
 
         A former leader that hangs may respond only much later. A healthy one responds by itself,
         and gets a short time to do so.
         """
-        while not self._view.leads and self._view.leader_api_address in ("", address):
-            await self._view.changed.wait()
-        await asyncio.sleep(_OLD_LEADER_GRACE_S)
-        call.cancel()
+
+        async def end_after_election() -> None:
+            view = self._view
+            while not view.leads and view.leader_raft_address in ("", stream.address):
+                await view.changed.wait()
+            stream.refuse_calls()
+            await asyncio.sleep(_OLD_LEADER_GRACE_S)
+            running.cancel()
+
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(stream.run())
+            watch = tasks.create_task(end_after_election())
+            running.add_done_callback(lambda _: watch.cancel())
+
+    async def close(self) -> None:
+        """End the streams to leaders."""
+        for task in self._stream_tasks:
+            task.cancel()
+        if self._stream_tasks:
+            await asyncio.wait(self._stream_tasks)
 
     async def _wait_for_change(self, deadline_s: float) -> None:
         pause_s = min(_RETRY_PAUSE_S, max(deadline_s - time.monotonic(), 0))
@@ -314,26 +324,20 @@ def _method_of(kind: Descriptor) -> str:
     return method
 
 
-async def _run_local(deadlines: Deadlines, timeout_s: float, work: Awaitable[Response]) -> Response:
-    """Run a write on this member. Its proposal may be committed even after the timeout."""
+async def _attempt(deadlines: Deadlines, timeout_s: float, work: Awaitable[Response]) -> Response:
+    """Wait for a write. Its proposal may be committed even after the timeout."""
     end_s = asyncio.get_running_loop().time() + max(timeout_s - _DEADLINE_MARGIN_S, 0)
     try:
         return await deadlines.run(end_s, work)
     except TimeoutError:
-        raise OutcomeUnknownError(
-            "the deadline passed before the result was known: resend the same request_id",
-            retry_after_s=_RETRY_AFTER_S,
-        ) from None
+        raise _too_late() from None
 
 
-def _leader_error(error: grpc.aio.AioRpcError) -> PrismError:
-    remote = from_rpc_error(error)
-    if remote.reason in _CONNECTION_LOST:
-        return OutcomeUnknownError(
-            "the connection to the leader was lost: resend the same request_id",
-            retry_after_s=_RETRY_AFTER_S,
-        )
-    return remote
+def _too_late() -> OutcomeUnknownError:
+    return OutcomeUnknownError(
+        "the deadline passed before the result was known: resend the same request_id",
+        retry_after_s=_RETRY_AFTER_S,
+    )
 
 
 def _prefer_unknown(error: PrismError, unknown: PrismError | None) -> PrismError:

@@ -1,4 +1,4 @@
-"""Limits the calls that a control node forwards to the leader, to a region, or to an agent.
+"""Limits the calls that a control node forwards to a region, or to an agent.
 
 The calls of all projects to one server share a connection. When HTTP/2 has no free stream on it,
 further calls wait without an error. So each project gets only a part of the streams.

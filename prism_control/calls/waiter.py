@@ -108,9 +108,14 @@ class SandboxWaiter:
             return row
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 
-    async def wait_started(self, sandbox_ids: Iterable[str], deadline_s: float) -> None:
-        """Wait some seconds for the starts that are in progress, whether they succeed or not."""
-        now_s = asyncio.get_running_loop().time()
+    async def wait_started(
+        self, sandbox_ids: Iterable[str], deadline_s: float, since_s: float | None = None
+    ) -> None:
+        """Wait some seconds for the starts that are in progress, whether they succeed or not.
+
+        If the caller has already waited, `since_s` is the loop time at which it began.
+        """
+        now_s = asyncio.get_running_loop().time() if since_s is None else since_s
         end_s = now_s + min(_START_WAIT_S, (deadline_s - now_s) / 2)
         with contextlib.suppress(DeadlineError):
             for key in sandbox_ids:

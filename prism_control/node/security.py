@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final
 
 from prism.cluster.v1 import join_pb2_grpc
-from prism.raft.v1 import raft_pb2_grpc
+from prism.raft.v1 import forward_pb2_grpc, raft_pb2_grpc
 
 from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc import tls
@@ -19,6 +19,7 @@ from prism_control.raft.types import Member
 from prism_control.scaling.authority import NodeAuthority
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
+from prism_control.transport.forwarding import ForwardServicer
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base.caller import ANONYMOUS, Caller
 from prism_daemon_base.grpc_server.call import ServerCall
@@ -87,12 +88,18 @@ class Security:
         """Why this node has no certificate of its cluster yet; None if nothing is wrong."""
         return None if self._exchange is None else self._exchange.problem
 
-    def add_services(self, server: RpcServer, raft: RaftServicer) -> None:
+    def add_services(self, server: RpcServer, raft: RaftServicer, api: RpcServer) -> None:
         """Add the services of the Raft port to its server, after it is bound."""
         self._raft = server.address
         # Raft gets its own limiter, because unauthenticated clients can call the other services.
         register = raft_pb2_grpc.add_RaftServiceServicer_to_server
         server.add(register, raft, PeerRole.CONTROL, limiter=CallLimiter())
+        server.add(
+            forward_pb2_grpc.add_ForwardServiceServicer_to_server,
+            ForwardServicer(api),
+            PeerRole.CONTROL,
+            limiter=CallLimiter(),
+        )
         if self._exchange is not None:
             server.add(join_pb2_grpc.add_AuthorityServiceServicer_to_server, self._exchange)
 

@@ -59,6 +59,7 @@ from prism_control.storage.snapshots import SnapshotStore, encode_records
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base import memory, tracing
+from prism_daemon_base.grpc_server.relay.workers import Workers
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.notifier import Notifier
@@ -94,6 +95,7 @@ class ControlNode:
         self._region_calls = RegionCalls(self._peers)
         #: Notified when the leader, this member's role or the configuration may have changed.
         self.changed = Notifier()
+        self._forwarder = Forwarder(self, self._peers)
         self._formation: ClusterFormation | None = None
         #: None until this node belongs to a cluster.
         self._member: ClusterMember | None = None
@@ -113,8 +115,18 @@ class ControlNode:
     @property
     def leader_api_address(self) -> str:
         """host:port of the leader's API; empty if it is not known or is this member."""
+        leader = self._other_leader()
+        return leader.api_address if leader else ""
+
+    @property
+    def leader_raft_address(self) -> str:
+        """The same for the leader's Raft port."""
+        leader = self._other_leader()
+        return leader.raft_address if leader else ""
+
+    def _other_leader(self) -> Member | None:
         leader = self._member.driver.leader if self._member is not None else None
-        return leader.api_address if leader is not None and leader.id != self._me.id else ""
+        return leader if leader is not None and leader.id != self._me.id else None
 
     # ── Startup and shutdown ─────────────────────────────────────────────────────────────────
 
@@ -149,6 +161,7 @@ class ControlNode:
             settings, identity, store, self._replica, authority.confirmed
         )
         api_server = self._create_api_server(authority)
+        workers = Workers(api_server, settings.api_workers, self._metrics.registry)
         raft_server = RpcServer(
             settings.raft,
             "--raft",
@@ -172,7 +185,7 @@ class ControlNode:
                 self._me, settings.bootstrap_expect, settings.join, store
             )
             raft_service = RaftServicer(formation.handle_discover, formation.handle_form)
-            security.add_services(raft_server, raft_service)
+            security.add_services(raft_server, raft_service, api_server)
             await raft_server.start()
             duties = await self._start_api(api_server, batcher, dispatcher, authority, security)
             metrics_server.start()
@@ -196,6 +209,7 @@ class ControlNode:
                 batcher=batcher,
                 dispatcher=dispatcher,
                 api_server=api_server,
+                workers=workers,
                 authority=authority,
                 security=security,
                 duties=duties,
@@ -204,6 +218,7 @@ class ControlNode:
             batcher.close()
             dispatcher.close()
             await asyncio.gather(api_server.stop(_DRAIN_S), raft_server.stop(0))
+            await self._forwarder.close()
             await self._agents.close()
             await self._peers.close()
             metrics_server.stop()
@@ -228,7 +243,7 @@ class ControlNode:
         router = RegionRouter(
             lambda: self._replica.machine, self._read_barrier, self._region, self._region_calls
         )
-        return RpcServer(
+        server = RpcServer(
             self._settings.api,
             "--api",
             self._metrics.calls,
@@ -237,6 +252,8 @@ class ControlNode:
             route=router.route,
             is_metered=True,
         )
+        server.groups.identify = authority.identify_group
+        return server
 
     async def _create_member(
         self,
@@ -284,6 +301,7 @@ class ControlNode:
         batcher: Batcher,
         dispatcher: Dispatcher,
         api_server: RpcServer,
+        workers: Workers,
         authority: Authority,
         security: Security,
         duties: tuple[CatalogueKeeper, Mover, Indexer, Monitor],
@@ -298,6 +316,7 @@ class ControlNode:
                 running = (
                     tasks.create_task(member.run()),
                     tasks.create_task(self._report_serving(api_server)),
+                    tasks.create_task(workers.run()),
                     tasks.create_task(authority.run()),
                     tasks.create_task(authority.last_uses.save_periodically()),
                     tasks.create_task(security.run(member.cluster_id)),
@@ -316,7 +335,7 @@ class ControlNode:
                 # The member keeps running while the calls in progress finish: they may need it.
                 batcher.close()
                 dispatcher.close()
-                await api_server.stop(_DRAIN_S)
+                await workers.stop_server(_DRAIN_S)
                 for task in running:
                     task.cancel()
         except BaseExceptionGroup as group:
@@ -407,7 +426,7 @@ class ControlNode:
             submit=batcher.submit,
             submit_all=batcher.submit_all,
             read_barrier=self._read_barrier,
-            forwarder=Forwarder(self, self._peers),
+            forwarder=self._forwarder,
             agents=self._agents,
             last_seen_ms=self._last_seen_ms,
             expect_image=self._expect_image,
@@ -451,6 +470,7 @@ class ControlNode:
             regions=regions,
             placer=RegionPlacer(context, own, self._regions, self._region_calls),
             peers=self._peers,
+            submit_each=batcher.submit_each,
         )
         await server.start()
         short = dispatcher.short_nodes

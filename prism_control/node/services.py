@@ -35,6 +35,7 @@ from prism_control.api.regions.exports import RegionTransferServicer
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.service import RegionServicer
 from prism_control.api.sandboxes.grants import GrantServicer
+from prism_control.api.sandboxes.groups import SubmitEach
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
@@ -60,6 +61,7 @@ def add_services(
     regions: RegionServicer,
     placer: RegionPlacer,
     peers: ChannelPool,
+    submit_each: SubmitEach,
 ) -> CopyTable:
     """Add all services to the server of the API port, and return their table of copies.
 
@@ -75,11 +77,13 @@ def add_services(
         regions: Connects this cluster with others.
         placer: Chooses the regions of new sandboxes.
         peers: Channels to control nodes.
+        submit_each: Proposes the commands of a group of calls.
     """
     quota = StoredQuota(context)
     copies = CopyTable(context, quota, OtherRegions(context, peers))
     images = ImageServicer(context, quota, copies)
     sandboxes = SandboxServicer(context, quota, copies, placer)
+    server.groups.methods = sandboxes.group_methods(submit_each)
     grants = GrantServicer(context, server.audit)
     projects = ProjectServicer(context, login.has_roles_in)
     for register, servicer in (

@@ -1,5 +1,6 @@
 """The command-line settings of `prismd`, parsed and validated."""
 
+import os
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -29,6 +30,10 @@ METRICS_PORT: Final = 9420
 SOCKET_NAME: Final = "api.sock"
 #: Any server at an address in --join can guess secrets without limit, so the secret must be long.
 _SECRET_LENGTH_MIN: Final = 20
+#: By default, there is an API worker for this many cores. Raft and an agent need cores too.
+_CORES_PER_WORKER: Final = 4
+#: More workers gave no higher rate, because the main process is busy all the time.
+_DEFAULT_WORKERS_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +50,7 @@ class NodeSettings:
         bootstrap: Whether to start a new cluster with this node as its only member.
         bootstrap_expect: Number of members that form a new cluster together; 0 to form none.
         join: Raft addresses of the other members.
+        api_workers: Number of processes that take the connections of the API port.
         batching: How requests are batched into log entries.
         snapshots: When to take snapshots.
         audit: Records the calls of the API; None means that they are not recorded.
@@ -74,6 +80,7 @@ class NodeSettings:
     bootstrap: bool
     bootstrap_expect: int
     join: tuple[str, ...]
+    api_workers: int
     batching: BatchingSettings
     snapshots: SnapshotPolicy
     audit: AuditLog | None
@@ -123,6 +130,7 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         bootstrap=flags["bootstrap"] or expect == 1,
         bootstrap_expect=expect or 0,
         join=join,
+        api_workers=_api_workers(flags["api_workers"]),
         batching=BatchingSettings(
             enabled=flags["batching_enabled"],
             create_queue_size=flags["create_queue_size"],
@@ -146,6 +154,12 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         operator_token=_read_operator_token(flags["operator_token_file"]),
         agent_flags=_agent_flags(flags),
     )
+
+
+def _api_workers(wanted: int | None) -> int:
+    if wanted is not None:
+        return wanted
+    return min(len(os.sched_getaffinity(0)) // _CORES_PER_WORKER, _DEFAULT_WORKERS_MAX)
 
 
 def _check_security(flags: Mapping[str, Any]) -> None:

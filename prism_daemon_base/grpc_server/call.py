@@ -90,6 +90,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         request: The parsed request headers.
         deadline_s: When the call must have ended, by the clock of the event loop; None means never.
         message_bytes_max: Maximum size of one message, in both directions.
+        is_held: Whether flow control pauses the client at first, as for all anonymous clients.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         request: Request,
         deadline_s: float | None,
         message_bytes_max: int,
+        is_held: bool = False,
     ) -> None:
         self.request = request
         self.deadline_s = deadline_s
@@ -119,9 +121,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: The part of `_unread_bytes` that counts towards the connection's memory limit.
         self._counted_bytes = 0
         self._uncounted_bytes_max = 0 if connection.is_anonymous else _UNCOUNTED_BYTES_MAX
-        #: Whether flow control pauses the client: it may only fill the current HTTP/2 window. Calls
-        #: of anonymous clients begin paused.
-        self._is_held = connection.is_anonymous
+        #: Whether flow control pauses the client: it may only fill the current HTTP/2 window.
+        self._is_held = is_held
         #: A future that is resolved when a message arrives.
         self._arrival: asyncio.Future[None] | None = None
         self._serialize: Callable[[Any], bytes] | None = None
@@ -136,7 +137,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: an error in the handler.
         self._trailing_headers = b""
         self._callbacks: list[Callable[[Any], None]] = []
-        self._is_done = False
+        #: Whether the call has its status.
+        self.is_done = False
         #: Maximum size of a decoded message; 0 if only `message_bytes_max` applies.
         self._request_bytes_max = 0
         #: The size of the last decoded message. Its `ByteSize` would encode the message again.
@@ -146,7 +148,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
         """Queue a message for the handler. None means that the client has sent all messages."""
-        if self._is_done:
+        if self.is_done:
             return  # Messages may have been discarded, so no reader may see a normal end.
         if message is not None:
             if is_compressed:
@@ -159,7 +161,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def _apply_back_pressure(self) -> bool:
         """Pause the client if too much is unread. Return False if the call has ended or fails."""
-        if self._is_done or self.is_closed:
+        if self.is_done or self.is_closed:
             return False
         change = self._unread_bytes - self._counted_bytes
         self._counted_bytes = self._unread_bytes
@@ -224,7 +226,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def fail(self, code: grpc.StatusCode, details: str) -> None:
         """End the call with a status, and cancel its handler."""
-        if self._is_done:
+        if self.is_done:
             return
         self._end(code, details)
         if self.task is not None:
@@ -241,7 +243,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._wake_waiters()
         if self._counted_bytes:
             self._discard_messages()
-        if self.task is not None and not self._is_done:
+        if self.task is not None and not self.is_done:
             self.task.cancel()
 
     # ── Serving ──
@@ -298,9 +300,9 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         raise _Abort
 
     def _end(self, code: grpc.StatusCode, details: str) -> None:
-        if self._is_done:
+        if self.is_done:
             return
-        self._is_done = True
+        self.is_done = True
         self._code = code
         self._details = details
         trailers = headers.OK if code is grpc.StatusCode.OK else headers.status(code, details)
@@ -339,7 +341,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if self._connection.is_anonymous or loop_turns.is_over():
             await asyncio.sleep(0)  # let other tasks run between messages
         while not self._messages:
-            if self._is_done or self.is_closed:
+            if self.is_done or self.is_closed:
                 raise asyncio.CancelledError  # the handler has ignored its cancellation
             self._resume_client()
             self._arrival = asyncio.get_running_loop().create_future()
@@ -421,7 +423,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     async def write(self, message: Any) -> None:
         """Send a message. Waits while the client does not read."""
         must_wait = self._send(message)
-        if self._is_done or self.is_closed:
+        if self.is_done or self.is_closed:
             await asyncio.sleep(0)  # lets the cancellation arrive
         elif must_wait:
             if self._sent is None or self._sent.done():

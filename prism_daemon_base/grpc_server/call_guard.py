@@ -4,7 +4,7 @@ import contextlib
 import inspect
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
@@ -176,9 +176,7 @@ class CallGuard:
             context.admit_client()
         if record is not None:
             record.caller = identity
-        # Daemons are operators in the default project. Their calls must never wait.
-        if identity.project or identity.role < caller.Role.OPERATOR:
-            loop_turns.charge_to(_limit_key(identity))
+        charge(identity)
         return identity
 
     def _wrap_unary(
@@ -198,7 +196,8 @@ class CallGuard:
             started = time.perf_counter()
             span = tracing.begin_call(name, caller.parent_span(), may_begin=may_begin)
             code = grpc.StatusCode.OK
-            client = _client_of(context)
+            client = client_of(context, caller.client.get())
+            caller.client.set(client)
             record = audit.begin(path, context) if audit is not None else None
             try:
                 identity = await self._check_caller(
@@ -210,14 +209,14 @@ class CallGuard:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
                 size = context.request_bytes if isinstance(request, Message) else 0
-                self._limiter.acquire(client, size, _limit_key(identity))
+                self._limiter.acquire(client, size, limit_key(identity))
                 try:
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
-                    self._limiter.release(client, size, _limit_key(identity))
+                    self._limiter.release(client, size, limit_key(identity))
                 if record is not None:
                     record.add_response(response)
                 return response
@@ -253,7 +252,8 @@ class CallGuard:
             started = time.perf_counter()
             span = tracing.begin_call(name, caller.parent_span(), may_begin=may_begin)
             code = grpc.StatusCode.OK
-            client = _client_of(context)
+            client = client_of(context, caller.client.get())
+            caller.client.set(client)
             record = audit.begin(path, context) if audit is not None else None
             try:
                 identity = await self._check_caller(
@@ -266,7 +266,7 @@ class CallGuard:
                 if record is not None:
                     request = record.watch(request)
                 size = context.request_bytes if isinstance(request, Message) else 0
-                with self._limiter.admit(client, size, _limit_key(identity)):
+                with self._limiter.admit(client, size, limit_key(identity)):
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
@@ -301,7 +301,14 @@ class CallGuard:
         self._metrics.count(service, method, code, time.perf_counter() - started)
 
 
-def _limit_key(identity: Caller) -> str:
+def charge(identity: Caller) -> None:
+    """Make the current call take turns with the other calls of its project (`loop_turns`)."""
+    # Daemons are operators in the default project. Their calls must never wait.
+    if identity.project or identity.role < caller.Role.OPERATOR:
+        loop_turns.charge_to(limit_key(identity))
+
+
+def limit_key(identity: Caller) -> str:
     """Return the project whose limits a call uses. Anonymous clients have separate limits."""
     return identity.name if identity is caller.ANONYMOUS else identity.project
 
@@ -338,17 +345,21 @@ class _GuardedHandlers(grpc.GenericRpcHandler):
             if handler is None:
                 return None
             wrapped = self._wrapped[method] = self._wrap(handler, method)
-        # Empty if the call was not forwarded; the handler then uses its connection as the client.
-        metadata = handler_call_details.invocation_metadata or ()
-        caller.metadata.set(metadata)
-        caller.client.set(caller.forwarded_client(metadata))
-        sent_id = caller.metadata_text(metadata, caller.REQUEST_ID)
-        caller.request_id.set(caller.accept_request_id(sent_id))
-        sent_age = caller.metadata_text(metadata, RETRY_AGE)
-        caller.first_attempt_s.set(caller.accept_retry_age(sent_age))
-        project = caller.metadata_text(metadata, caller.PROJECT)
-        caller.identity.set(Caller(project=project) if project else _UNCHECKED_CALLER)
+        set_caller(handler_call_details.invocation_metadata or ())
         return wrapped
+
+
+def set_caller(metadata: Sequence[tuple[str, Any]]) -> None:
+    """Set the context variables in `caller` to what a call claims, before any check."""
+    caller.metadata.set(metadata)
+    # Empty if the call was not forwarded; the handler then uses its connection as the client.
+    caller.client.set(caller.forwarded_client(metadata))
+    sent_id = caller.metadata_text(metadata, caller.REQUEST_ID)
+    caller.request_id.set(caller.accept_request_id(sent_id))
+    sent_age = caller.metadata_text(metadata, RETRY_AGE)
+    caller.first_attempt_s.set(caller.accept_retry_age(sent_age))
+    project = caller.metadata_text(metadata, caller.PROJECT)
+    caller.identity.set(Caller(project=project) if project else _UNCHECKED_CALLER)
 
 
 def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
@@ -363,17 +374,15 @@ def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
     return serialize_message
 
 
-def _client_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    """Return the client of a call, and store it in `caller.client` for the code that serves it.
+def client_of(context: grpc.aio.ServicerContext[Any, Any], claimed: str) -> str:
+    """Return the client of a call: its connection, or the client for which it was forwarded.
 
     With TLS, only control nodes can forward calls. Other callers could invent clients to get more
     turns in queues, or to forge addresses in the audit log.
     """
-    client = caller.client.get()
-    if not client or (tls.is_enabled() and not caller.proves_role(context, *_FORWARDERS)):
-        client = str(context.peer())
-    caller.client.set(client)
-    return client
+    if not claimed or (tls.is_enabled() and not caller.proves_role(context, *_FORWARDERS)):
+        return str(context.peer())
+    return claimed
 
 
 def _as_prism_error(error: BaseException) -> PrismError | None:
@@ -412,18 +421,22 @@ async def _abort(
 ) -> None:
     if is_end_of_call(error) or isinstance(error, grpc.aio.AbortError):
         return
-    expected = _as_prism_error(error)
-    if expected is None:
-        logger.error("internal error in %s", method, exc_info=error)
-        expected = PrismError(
-            f"internal error in {method} ({type(error).__name__}): give an operator the request id "
-            f"{caller.request_id.get()}, which is in the server's log"
-        )
-    status = to_status(expected)
+    status = to_status(error_for_client(error, method))
     await context.abort(
         code_from_number(status.code),
         status.message,
         ((DETAILS_KEY, status.SerializeToString()),),
+    )
+
+
+def error_for_client(error: BaseException, method: str) -> PrismError:
+    """Return what the client learns of a handler's error. An unexpected one is logged."""
+    if (expected := _as_prism_error(error)) is not None:
+        return expected
+    logger.error("internal error in %s", method, exc_info=error)
+    return PrismError(
+        f"internal error in {method} ({type(error).__name__}): give an operator the request id "
+        f"{caller.request_id.get()}, which is in the server's log"
     )
 
 

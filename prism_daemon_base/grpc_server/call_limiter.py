@@ -129,6 +129,11 @@ class CallLimiter:
         if not own.calls:
             del self._projects[project]
 
+    def calls_of(self, client: str) -> int:
+        """Return how many calls a client has in progress."""
+        usage = self._clients.get(client)
+        return 0 if usage is None else usage.calls
+
     def limit_use(self, name: str) -> LimitUse:
         """Return the use of the limit that is nearest, in calls or in bytes."""
         projects = self._projects.items()

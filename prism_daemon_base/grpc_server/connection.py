@@ -6,7 +6,7 @@ import random
 import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
@@ -36,7 +36,7 @@ _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
 #: Calls of all clients, including calls that will be refused. The closer the total is to this
 #: limit, the fewer calls one connection may have. Authorized clients reach the limits of
 #: `CallLimiter` first.
-_ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
+ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
 #: Maximum number of anonymous (not yet authenticated) clients, including clients in their TLS
 #: handshake. At the limit, a new client evicts the oldest. With TLS, each needs 60 KiB of memory.
 ANONYMOUS_CLIENTS_MAX: Final = 2048
@@ -49,7 +49,7 @@ _ANONYMOUS_BYTES_MAX: Final = 64 * limits.MIB
 _ANONYMOUS_BYTES_HIGH: Final = 48 * limits.MIB
 #: An eviction goes on down to this size, so that the next client does not cause another one.
 _ANONYMOUS_BYTES_LOW: Final = 32 * limits.MIB
-_TOO_MANY_CALLS: Final = headers.status(
+TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )
 _STOPPED: Final = headers.status(
@@ -83,6 +83,51 @@ _CACHED_HEADERS_MAX: Final = 4096
 _CACHED_HEADER_BYTES_MAX: Final = 1024
 #: A call with more headers is not cached, because each parsed header takes memory.
 _CACHED_HEADERS_PER_CALL_MAX: Final = 32
+#: Interval of keepalive checks. A connection that was silent for `KEEPALIVE_S` gets a ping, and is
+#: closed if the client has not responded by the next check.
+_CHECK_INTERVAL_S: Final = limits.KEEPALIVE_S / 2
+
+
+class PeerCertificate(NamedTuple):
+    """What TLS has verified about a client. Without a certificate, it has no names.
+
+    Attributes:
+        issuer: See `tls.issuer_of`.
+        names: The DNS names that it is valid for.
+        common_names: For the audit log.
+    """
+
+    issuer: str
+    names: tuple[bytes, ...]
+    common_names: tuple[bytes, ...]
+
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """Return the names that it proves now, in gRPC's format."""
+        own = tls.current_certificate()
+        if own is None:
+            return {}
+        return {
+            "x509_subject_alternative_name": own.accepted_names(self.issuer, self.names),
+            "x509_common_name": self.common_names if self.issuer in own.own_issuers else (),
+        }
+
+
+class IncomingCall(Protocol):
+    """Gets the events of a call from its connection. `ServerCall` describes the members."""
+
+    deadline: int
+
+    def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
+        """Take a message, or the end of all."""
+
+    def set_sent(self) -> None:
+        """Learn that all data was sent."""
+
+    def fail_too_long(self) -> None:
+        """Learn that a message is too long."""
+
+    def close(self) -> None:
+        """Learn that the stream has ended."""
 
 
 class Clients:
@@ -116,6 +161,14 @@ class Clients:
         self.tasks: set[asyncio.Task[None]] = set()
         self.deadlines = Deadlines()
         self._header_cache: dict[bytes, headers.Request] = {}
+        self._keepalive: asyncio.TimerHandle | None = None
+
+    def check_connections(self) -> None:
+        """From now on, close connections whose client no longer responds to pings."""
+        for each in tuple(self.connections):
+            each.check_alive()
+        loop = asyncio.get_running_loop()
+        self._keepalive = loop.call_later(_CHECK_INTERVAL_S, self.check_connections)
 
     def parse(self, data: bytes, *, is_anonymous: bool) -> headers.Request:
         """Parse the headers of a request. Headers of anonymous clients are not cached."""
@@ -168,9 +221,11 @@ class Clients:
             if self.anonymous_bytes.value <= _ANONYMOUS_BYTES_LOW:
                 return
 
-    async def stop(self, grace_s: float) -> None:
-        """Accept no more calls, cancel those that still run after `grace_s`, and disconnect."""
+    async def drain(self) -> None:
+        """Ask the clients to call elsewhere, and return when no more calls are accepted."""
         self.is_stopping = True
+        if self._keepalive is not None:
+            self._keepalive.cancel()
         connections = tuple(self.connections)
         for each in connections:
             each.announce_stop()
@@ -178,11 +233,20 @@ class Clients:
             await asyncio.wait([each.stopped for each in connections], timeout=_STOP_ACK_TIMEOUT_S)
         for each in connections:
             each.stop()
-        if self.tasks:
-            await asyncio.wait(self.tasks, timeout=grace_s)
-        for task in self.tasks:
-            task.cancel()
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more calls, cancel those that still run after `grace_s`, and disconnect."""
+        await self.drain()
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + grace_s
+        # The task of a group of calls can start further tasks.
         while self.tasks:
+            await asyncio.wait(self.tasks, timeout=max(end_s - loop.time(), 0))
+            if loop.time() >= end_s:
+                break
+        while self.tasks:
+            for task in self.tasks:
+                task.cancel()
             await asyncio.wait(self.tasks)
         # Each connection ends when its client has received all responses.
         await self._wait_until_lost()
@@ -206,10 +270,8 @@ class ClientConnection(PreAuthProtocol):
 
     def __init__(self, server: Clients, peer: str) -> None:
         super().__init__(peer)
-        #: The issuer of the client's certificate, and its names; None without TLS.
-        self._certificate: tuple[str, Sequence[bytes]] | None = None
-        #: The common names of the client's certificate, for the audit log.
-        self._common_names: Sequence[bytes] = ()
+        #: None without TLS.
+        self.certificate: PeerCertificate | None = None
         #: The check that the first call has yet to pass. Until then, the C code gets no data.
         self._check: Callable[[str, Mapping[str, str]], None] | None = None
         #: The data that waits for this check; None after the check has failed.
@@ -222,7 +284,7 @@ class ClientConnection(PreAuthProtocol):
         self._server = server
         #: The task that accepts the connection and does the TLS handshake.
         self.opening: asyncio.Task[None] | None = None
-        self._calls: dict[int, ServerCall] = {}
+        self._calls: dict[int, IncomingCall] = {}
         self._accepted_s = self._loop.time()
         #: Whether the client was asked to make its next calls over another connection.
         self._is_draining = False
@@ -244,8 +306,7 @@ class ClientConnection(PreAuthProtocol):
         self._open(transport, http2)
         encryption = transport.get_extra_info("ssl_object")
         if encryption is not None:
-            self._certificate = _read_certificate(encryption)
-            self._common_names = _read_common_names(encryption)
+            self.certificate = _read_certificate(encryption)
             if not encryption.getpeercert(binary_form=True):
                 self._check = server.check_first_call
         self._server.connections[self] = None
@@ -299,14 +360,7 @@ class ClientConnection(PreAuthProtocol):
     @property
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
         """The names that the client's certificate proves now, in gRPC's format; {} without TLS."""
-        own = tls.current_certificate()
-        if own is None or self._certificate is None:
-            return {}
-        issuer, names = self._certificate
-        return {
-            "x509_subject_alternative_name": own.accepted_names(issuer, names),
-            "x509_common_name": self._common_names if issuer in own.own_issuers else (),
-        }
+        return {} if self.certificate is None else self.certificate.auth_context()
 
     @property
     def local_host(self) -> str:
@@ -429,18 +483,29 @@ class ClientConnection(PreAuthProtocol):
             # If its headers had begun to arrive, the GOAWAY frame has named the call as accepted.
             self._http2.finish(stream_id, _STOPPED)
             return
-        if len(self._calls) + server.calls >= _ALL_CALLS_MAX:
-            self._http2.finish(stream_id, _TOO_MANY_CALLS)
+        if len(self._calls) + server.calls >= ALL_CALLS_MAX:
+            self._http2.finish(stream_id, TOO_MANY_CALLS)
             return
         request = server.parse(data, is_anonymous=self.is_anonymous)
         server.calls += 1
-        call = ServerCall(self, stream_id, request, deadline_s, server.message_bytes_max)
-        self._calls[stream_id] = call
-        if not request.is_grpc:
-            # The request counts as a call until the client has sent it completely.
-            text = b"" if request.is_head else _NO_GRPC
-            self._http2.refuse(stream_id, _UNSUPPORTED_MEDIA_TYPE, text)
+        if request.is_grpc:
+            self._calls[stream_id] = self._start_call(stream_id, request, deadline_s)
             return
+        # The request counts as a call until the client has sent it completely.
+        self._calls[stream_id] = self._make_call(stream_id, request, deadline_s)
+        self._http2.refuse(stream_id, _UNSUPPORTED_MEDIA_TYPE, b"" if request.is_head else _NO_GRPC)
+
+    def _make_call(
+        self, stream_id: int, request: headers.Request, deadline_s: float | None
+    ) -> ServerCall:
+        bytes_max = self._server.message_bytes_max
+        return ServerCall(self, stream_id, request, deadline_s, bytes_max, self.is_anonymous)
+
+    def _start_call(
+        self, stream_id: int, request: headers.Request, deadline_s: float | None
+    ) -> IncomingCall:
+        server = self._server
+        call = self._make_call(stream_id, request, deadline_s)
         # The task starts after all events were handled, so the request has normally arrived by
         # then.
         work = call.serve(server.handlers, is_metered=server.is_metered)
@@ -449,6 +514,7 @@ class ClientConnection(PreAuthProtocol):
         task.add_done_callback(server.tasks.discard)
         if deadline_s is not None:
             call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
+        return call
 
     # ── Output of calls ──
 
@@ -502,13 +568,11 @@ def _unmapped(host: str) -> str:
     return host.removeprefix("::ffff:") if "." in host else host
 
 
-def _read_common_names(encryption: ssl.SSLObject) -> Sequence[bytes]:
+def _read_certificate(encryption: ssl.SSLObject) -> PeerCertificate:
     certificate: Any = encryption.getpeercert() or {}
-    subject = certificate.get("subject", ())
-    return [value.encode() for part in subject for kind, value in part if kind == "commonName"]
-
-
-def _read_certificate(encryption: ssl.SSLObject) -> tuple[str, Sequence[bytes]]:
-    """Return the issuer and the names of the client's certificate; no names if it has none."""
-    certificate: Any = encryption.getpeercert() or {}
-    return tls.issuer_of(certificate), sorted(name.encode() for name in tls.names_in(certificate))
+    fields = (field for part in certificate.get("subject", ()) for field in part)
+    return PeerCertificate(
+        tls.issuer_of(certificate),
+        tuple(sorted(name.encode() for name in tls.names_in(certificate))),
+        tuple(value.encode() for kind, value in fields if kind == "commonName"),
+    )

@@ -5,6 +5,7 @@ import logging
 import resource
 import socket
 import ssl
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -44,11 +45,18 @@ class Listener:
         bound: The socket. The listener closes it.
         clients: The connections of the server, to which new ones are added.
         encryption: The TLS context; None means that the connections are not encrypted.
+        hand_over: Gets each new socket and its peer, and returns whether another process has
+            taken the connection.
     """
 
     def __init__(
-        self, bound: socket.socket, clients: Clients, encryption: ssl.SSLContext | None
+        self,
+        bound: socket.socket,
+        clients: Clients,
+        encryption: ssl.SSLContext | None,
+        hand_over: Callable[[socket.socket, str], bool] | None = None,
     ) -> None:
+        self._hand_over = hand_over
         self._socket = bound
         self._clients = clients
         self._encryption = encryption
@@ -63,8 +71,20 @@ class Listener:
     def start(self) -> None:
         """Begin to accept connections."""
         self._socket.setblocking(False)
-        self._socket.listen(_BACKLOG)
+        self._listen()
         self._loop.add_reader(self._socket, self._accept)
+
+    def _listen(self) -> None:
+        self._socket.listen(_BACKLOG)
+
+    def _next_client(self) -> tuple[socket.socket, str]:
+        client, address = self._socket.accept()
+        # Use the address from `accept`: the socket has no peer address after the client has
+        # disconnected.
+        return client, peer_of(client.family, address)
+
+    def _make_connection(self, peer: str) -> ClientConnection:
+        return ClientConnection(self._clients, peer)
 
     async def stop(self) -> None:
         """Accept no more connections, and close those that are being opened."""
@@ -85,7 +105,7 @@ class Listener:
         # An evicted connection keeps its descriptor for a few more iterations of the loop.
         for _ in range(min(_ACCEPTED_AT_ONCE_MAX, self._anonymous_max // 8 + 1)):
             try:
-                client, address = self._socket.accept()
+                client, peer = self._next_client()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
@@ -96,12 +116,11 @@ class Listener:
                 )
                 return
             client.setblocking(False)
-            if not self._make_capacity():
+            is_taken = self._hand_over is not None and self._hand_over(client, peer)
+            if is_taken or not self._make_capacity():
                 client.close()
                 continue
-            # Use the address from `accept`: the socket has no peer address after the client has
-            # disconnected.
-            connection = ClientConnection(self._clients, peer_of(client.family, address))
+            connection = self._make_connection(peer)
             self._unowned[connection] = client
             task = self._loop.create_task(self._open(connection), name="accept a connection")
             connection.opening = task

@@ -1,12 +1,11 @@
 """A gRPC server with call guards, health checks and reflection."""
 
-import asyncio
 import contextlib
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, cast
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -27,11 +26,10 @@ from prism_daemon_base.grpc_server.connection import Clients
 from prism_daemon_base.grpc_server.health import HealthService
 from prism_daemon_base.grpc_server.http2.connection import load_library
 from prism_daemon_base.grpc_server.listener import Listener
+from prism_daemon_base.grpc_server.relay.back_end import BackEnd
+from prism_daemon_base.grpc_server.relay.frames import ToFrontEnd
+from prism_daemon_base.grpc_server.relay.groups import CallGroups
 from prism_daemon_base.listening import listen, server_context
-
-#: Interval of keepalive checks. A connection that was silent for `KEEPALIVE_S` gets a ping, and is
-#: closed if the client has not responded by the next check.
-_CHECK_INTERVAL_S: Final = limits.KEEPALIVE_S / 2
 
 
 class RpcServer:
@@ -83,7 +81,11 @@ class RpcServer:
         self._clients.is_metered = is_metered
         self._sockets: list[socket.socket] = []
         self._listeners: list[Listener] = []
-        self._keepalive: asyncio.TimerHandle | None = None
+        self.message_bytes_max = message_bytes_max
+        #: Starts the calls that other processes have taken for this server.
+        self.groups = CallGroups(self._clients, metrics, self.limiter, audit, route)
+        #: See `Listener`. Set it before `start`. It never gets a client of the Unix socket.
+        self.hand_over: Callable[[socket.socket, str], bool] | None = None
         self._health = HealthService()
         #: Full names of the services.
         self._names: list[str] = []
@@ -186,33 +188,33 @@ class RpcServer:
         )
         encryption = server_context()
         for each in self._sockets:
-            is_local = each.family == socket.AF_UNIX
-            listener = Listener(each, self._clients, None if is_local else encryption)
+            if each.family == socket.AF_UNIX:
+                listener = Listener(each, self._clients, None)
+            else:
+                listener = Listener(each, self._clients, encryption, self.hand_over)
             listener.start()
             self._listeners.append(listener)
-        self._check_connections()
+        self._clients.check_connections()
 
-    def _check_connections(self) -> None:
-        """Close connections whose client no longer responds to pings."""
-        for each in tuple(self._clients.connections):
-            each.check_alive()
-        self._keepalive = asyncio.get_running_loop().call_later(
-            _CHECK_INTERVAL_S, self._check_connections
-        )
+    def open_back_end(self, send: Callable[[ToFrontEnd], None]) -> BackEnd:
+        """Return what serves the calls that another process takes. It must be closed."""
+        return BackEnd(self._clients, self.groups, send)
 
     async def set_serving(self, serving: bool) -> None:
         """Set the health status of the whole port (service name "") and of each service."""
         self._health.set_serving(("", *self._names), is_serving=serving)
 
-    async def stop(self, grace_s: float) -> None:
-        """Refuse new calls, and cancel calls that are still in progress after `grace_s`."""
+    async def close_ports(self) -> None:
+        """Accept no more connections, and tell health checks that the server stops."""
         self._health.stop()
-        if self._keepalive is not None:
-            self._keepalive.cancel()
         while self._listeners:
             await self._listeners.pop().stop()
         for bound in self._sockets:
             bound.close()
+
+    async def stop(self, grace_s: float) -> None:
+        """Refuse new calls, and cancel calls that are still in progress after `grace_s`."""
+        await self.close_ports()
         await self._clients.stop(grace_s)
 
 

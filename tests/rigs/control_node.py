@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -11,11 +12,12 @@ import urllib.error
 import urllib.request
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
 import grpc
+import psutil
 from google.protobuf.message_factory import GetMessageClass
 from prism.access.v1 import access_pb2
 from prism.cluster.v1 import cluster_pb2, join_pb2
@@ -41,6 +43,8 @@ from tests.rigs.waiting import WAIT_S, ExpiredWaitError, wait_for
 #: Flags of a control node: with tokens, but without TLS; with an authority that it makes itself.
 CLOSED: Final = "--insecure=false"
 OWN_TLS: Final = "--join-secret=a-secret-that-all-control-nodes-have"
+#: Workers of each control node, whatever the size of this machine. Its flags can name another number.
+_WORKERS: Final = os.environ.get("PRISM_TEST_WORKERS", "0")
 STALE: Final = sandbox_pb2.CONSISTENCY_STALE
 #: The methods of the API for clients, by their names.
 _METHODS: Final = {
@@ -118,6 +122,8 @@ class ControlNode:
             f"--api={self.api}",
             f"--metrics={self.metrics}",
             "--agent=false",
+            # Other commits, which benchmarks start, may lack the flag.
+            *([f"--api-workers={_WORKERS}"] if self.code == ROOT else []),
             f"--insecure={not self.is_closed}",
         ]
 
@@ -173,6 +179,16 @@ class ControlNode:
         if self.process is None:
             return False
         return Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2][1] == "T"
+
+    def workers(self) -> list[psutil.Process]:
+        """Return the processes of --api-workers."""
+        assert self.process is not None
+        found = []
+        for child in psutil.Process(self.process.pid).children():
+            with suppress(psutil.Error):
+                if any(it.endswith(".relay.worker") for it in child.cmdline()):
+                    found.append(child)
+        return found
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process."""

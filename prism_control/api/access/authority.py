@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from prism_contract.addresses import Address
 from prism_contract.errors import (
@@ -43,7 +43,9 @@ from prism_daemon_base.caller import (
 )
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_guard import end_call
+from prism_daemon_base.grpc_server.headers import Metadata
 from prism_daemon_base.grpc_server.local_user import is_local_daemon
+from prism_daemon_base.grpc_server.relay.groups import GroupIdentity
 
 #: A control node trusts its replica of the tokens for this time after a leader has confirmed it. So
 #: a revoked token is refused everywhere after this time, also by a node without contact to a
@@ -147,12 +149,7 @@ class Authority:
         required_role = rules.ROLES.get(method)
         if required_role is None:
             return await self._identify_other(method, context)
-        authorization = project = ""
-        for key, value in metadata.get():
-            if key == tokens.AUTHORIZATION:
-                authorization = value
-            elif key == PROJECT and isinstance(value, str):
-                project = value
+        authorization, project = _credentials_in(metadata.get())
         if is_local_socket(context):
             return Caller("(local socket)", Role.OPERATOR, project)
         table = self._table()
@@ -163,8 +160,7 @@ class Authority:
                 "this control node has not joined a cluster yet: its log says why",
                 retry_after_s=_CONFIRM_INTERVAL_S,
             )
-        is_stale = time.monotonic() - self._confirmed_s > TRUST_S
-        if is_stale and method not in rules.DIAGNOSTIC and (table.required or not self._is_open):
+        if method not in rules.DIAGNOSTIC and self._needs_confirmation(table):
             table = await self._wait_confirmed()
         if not self._needs_tokens(table):
             return Caller(project=project) if project else _ANYBODY
@@ -186,9 +182,37 @@ class Authority:
         if caller.role < Role.USER:
             context.edit_response = value_remover(method)
         if proof is not None:
-            self._calls[context] = proof
-            context.add_done_callback(self._calls.__delitem__)
+            self._watch(proof, context)
         return caller
+
+    def identify_group(self, method: str, credentials: Metadata) -> GroupIdentity | None:
+        """Return what `identify` would for all calls with some credentials, if it is certain now.
+
+        None means that each call must be checked by itself. No call may be of the local socket.
+        """
+        table = self._table()
+        if table is None or self._needs_confirmation(table):
+            return None
+        authorization, project = _credentials_in(credentials)
+        if not self._needs_tokens(table):
+            return GroupIdentity(Caller(project=project), lambda _: None)
+        if not (token := tokens.from_metadata(authorization)):
+            return None
+        try:
+            proof = self._check_token(table, token, project, method)
+        except PrismError:
+            return None
+        if proof.caller.role < max(rules.ROLES[method], Role.USER):
+            return None
+        return GroupIdentity(proof.caller, functools.partial(self._watch, proof))
+
+    def _needs_confirmation(self, table: TokenTable) -> bool:
+        is_stale = time.monotonic() - self._confirmed_s > TRUST_S
+        return is_stale and (table.required or not self._is_open)
+
+    def _watch(self, proof: _Proof, call: ServerCall) -> None:
+        self._calls[call] = proof
+        call.add_done_callback(self._calls.__delitem__)
 
     async def _identify_other(self, method: str, context: ServerCall) -> Caller:
         """Identify the caller of a method that is not for users."""
@@ -288,7 +312,8 @@ class Authority:
         # The caller has used the local socket of another control node, which has checked it.
         is_forwarded = any(key == ORIGIN for key, _ in metadata.get())
         if is_forwarded and (
-            proves_role(context, PeerRole.CONTROL) if tls.is_enabled() else self._is_daemon(context)
+            proves_role(context, PeerRole.CONTROL)
+            or (not tls.is_enabled() and self._is_daemon(context))
         ):
             return Caller("(control node)", Role.OPERATOR, project)
         raise _refused("this call needs a token")
@@ -396,6 +421,17 @@ class Authority:
                 self._open_file.touch(mode=0o600)
         else:
             self._open_file.unlink(missing_ok=True)
+
+
+def _credentials_in(pairs: Iterable[tuple[str, Any]]) -> tuple[str, str]:
+    """Return the authorization and the project in the metadata of a call."""
+    authorization = project = ""
+    for key, value in pairs:
+        if key == tokens.AUTHORIZATION:
+            authorization = value
+        elif key == PROJECT and isinstance(value, str):
+            project = value
+    return authorization, project
 
 
 # Many thousand calls share a few tokens. A changed token has a new row, so the cache is never

@@ -79,6 +79,23 @@ class RegionPlacer:
             self._api.machine(), region, _CREATE, request, left_s
         )
 
+    def stays_here(self, request: pb.CreateSandboxRequest) -> bool:
+        """Return True only if `create` would pass a request on to `create_here`, unchanged.
+
+        The call's metadata must name no other region, and no pattern.
+        """
+        if not (here := self._api.region()):
+            return True
+        machine = self._api.machine()
+        project = current_project()
+        row = machine.project(project)
+        return (
+            (row is None or row.placement is Placement.HERE)
+            and machine.allows_region(project, here)
+            and bool(request.spec.runtime or not machine.isolation(project))
+            and machine.answer_to(request.request_id, project) is None
+        )
+
     async def create_batch(
         self,
         create_here: Callable[[pb.BatchCreateSandboxesRequest, float], Awaitable[bytes]],

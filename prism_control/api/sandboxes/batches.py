@@ -76,7 +76,7 @@ class BatchHandler:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_MARGIN_S
         requests = list(request.requests)
-        commands = self._quota.check_creates(await _create_commands(requests, self._api))
+        commands = self._quota.check_creates(await create_commands(requests, self._api))
         valid = [
             each[0]
             for each in commands
@@ -235,9 +235,10 @@ def _check_spread(spec: Spec) -> None:
     )
 
 
-async def _create_commands(
+async def create_commands(
     requests: Iterable[sandbox_pb2.CreateSandboxRequest], api: ApiContext
 ) -> list[_SizedCommand | PrismError]:
+    """Return the command and its size, or else the error, for each request. Others may run."""
     results: list[_SizedCommand | PrismError] = []
     known: dict[bytes, Spec] = {}
     machine = api.machine()

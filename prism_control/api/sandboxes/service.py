@@ -18,6 +18,7 @@ from prism_control.api.sandboxes.batches import BatchHandler, check_batch, resol
 from prism_control.api.sandboxes.data_path import DataPath
 from prism_control.api.sandboxes.explaining import explain
 from prism_control.api.sandboxes.forks import ForkHandler, check_fork
+from prism_control.api.sandboxes.groups import Handlers, SandboxGroups, SubmitEach, Submitted
 from prism_control.api.sandboxes.listing import Listing, visible_project
 from prism_control.api.sandboxes.name_holders import free_names, wait_created
 from prism_control.api.sandboxes.requests import (
@@ -58,6 +59,7 @@ from prism_control.state.events import SandboxChanged
 from prism_control.state.model import SandboxRow, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
 from prism_daemon_base import caller, tracing
+from prism_daemon_base.grpc_server.relay.groups import GroupMethod
 
 #: A request that changes one sandbox and has a request id.
 ChangeRequest = TypeVar(
@@ -71,6 +73,7 @@ ChangeRequest = TypeVar(
 #: Takes a request and the seconds that are left for it, and returns the encoded response.
 _Create: TypeAlias = Callable[[Any, float], Awaitable[bytes]]
 
+_SERVICE: Final = "/prism.sandbox.v1.SandboxService"
 #: A watch sends a response at least this often, even if nothing has changed.
 _PROGRESS_INTERVAL_S: Final = 10.0
 #: How often a watch of one sandbox sends its usage, if the client asks for it.
@@ -88,6 +91,9 @@ class Placer(Protocol):
     async def create_batch(self, create_here: _Create, request: Any, left_s: float) -> bytes:
         """Serve BatchCreateSandboxes."""
 
+    def stays_here(self, request: Any) -> bool:
+        """Return True only if `create` would pass a request on to `create_here`, unchanged."""
+
 
 class SandboxServicer(DataPath):
     """Implements SandboxService on a control node.
@@ -103,6 +109,7 @@ class SandboxServicer(DataPath):
     ) -> None:
         super().__init__(api)
         self._copies = copies
+        self._placer = placer
         self._stored_quota = quota
         self._batches = BatchHandler(api, self._waiter, quota)
         self._forks = ForkHandler(api, self._waiter, quota)
@@ -115,6 +122,25 @@ class SandboxServicer(DataPath):
         self._events = WatchEventCache()
         self._watch_rates = WatchRates(lambda: self._api.machine().has_other_projects)
         self._quota_queue = QuotaQueue(api.machine, api.changed, lambda: api.forwarder.leads)
+
+    def group_methods(self, submit_each: SubmitEach) -> dict[str, GroupMethod]:
+        """Return the methods whose calls can be served in groups, by their paths."""
+        groups = SandboxGroups(
+            self._api,
+            self._stored_quota,
+            submit_each,
+            self._placer.stays_here if self._placer else lambda _: True,
+            Handlers(self._create, self._resume_create),
+            Handlers(self._delete, self._resume_delete),
+        )
+        return {
+            f"{_SERVICE}/CreateSandbox": GroupMethod(
+                sandbox_pb2.CreateSandboxRequest, self.CreateSandbox, groups.create
+            ),
+            f"{_SERVICE}/DeleteSandbox": GroupMethod(
+                sandbox_pb2.DeleteSandboxRequest, self.DeleteSandbox, groups.delete
+            ),
+        }
 
     # ── Writes ───────────────────────────────────────────────────────────────────────────────
 
@@ -147,6 +173,23 @@ class SandboxServicer(DataPath):
             )
         else:
             row = await self._submit(command, size)
+        return await self._answer_create(request, row, deadline_s)
+
+    async def _resume_create(
+        self, submitted: Submitted, request: sandbox_pb2.CreateSandboxRequest, left_s: float
+    ) -> bytes:
+        deadline_s = asyncio.get_running_loop().time() + left_s
+        since_s = submitted.time_s if submitted.result.done() else None
+        row = row_of(await submitted.result, submitted.command, self._api.machine())
+        return await self._answer_create(request, row, deadline_s, since_s)
+
+    async def _answer_create(
+        self,
+        request: sandbox_pb2.CreateSandboxRequest,
+        row: SandboxRow,
+        deadline_s: float,
+        since_s: float | None = None,
+    ) -> bytes:
         await protect_creates(self._api, [row], deadline_s)
         if request.wait_until == sandbox_pb2.WAIT_UNTIL_READY:
             with tracing.span("wait until ready"):
@@ -154,7 +197,7 @@ class SandboxServicer(DataPath):
                     self._api, self._waiter, row, deadline_s, waits_for_node=request.wait_for_node
                 )
         elif request.wait_until == sandbox_pb2.WAIT_UNTIL_STARTED:
-            await self._waiter.wait_started([row.id], deadline_s)
+            await self._waiter.wait_started([row.id], deadline_s, since_s)
         # Usually the same log entry has placed the sandbox too, so its row has changed already.
         return encode_row(self._api.machine().sandbox_by_id(row.id) or row)
 
@@ -240,9 +283,20 @@ class SandboxServicer(DataPath):
         return await self._api.forwarder.call(request, context, self._delete)
 
     async def _delete(self, request: sandbox_pb2.DeleteSandboxRequest, left_s: float) -> bytes:
-        command = delete_command(request)
         deadline_s = asyncio.get_running_loop().time() + left_s
-        row = await self._submit(command, COMMAND_BYTES)
+        row = await self._submit(delete_command(request), COMMAND_BYTES)
+        return await self._answer_delete(request, row, deadline_s)
+
+    async def _resume_delete(
+        self, submitted: Submitted, request: sandbox_pb2.DeleteSandboxRequest, left_s: float
+    ) -> bytes:
+        deadline_s = asyncio.get_running_loop().time() + left_s
+        row = row_of(await submitted.result, submitted.command, self._api.machine())
+        return await self._answer_delete(request, row, deadline_s)
+
+    async def _answer_delete(
+        self, request: sandbox_pb2.DeleteSandboxRequest, row: SandboxRow, deadline_s: float
+    ) -> bytes:
         if request.wait:
             row = await self._waiter.wait_deleted(row, deadline_s)
         return encode_row(row)

@@ -305,7 +305,7 @@ async def test_empty_messages_that_nobody_reads_hold_up_their_client(server: Ser
 async def test_calls_without_a_request_are_limited(
     server: Server, monkeypatch: pytest.MonkeyPatch, content_type: bytes
 ) -> None:
-    monkeypatch.setattr(connections, "_ALL_CALLS_MAX", 10)
+    monkeypatch.setattr(connections, "ALL_CALLS_MAX", 10)
     greedy = await RawClient.open(server)
     for call in range(1, 15, 2):
         greedy.writer.write(client.request(call, content_type=content_type))
