@@ -204,7 +204,7 @@ def _read_node_id(data_dir: Path) -> str:
     "--listen",
     default="",
     metavar="HOST:PORT",
-    help="Address of the node's API.  [default: 0.0.0.0:7117; without TLS, 127.0.0.1:7117]",
+    help="Address of the node's API.  [default: [::]:7117; without TLS, 127.0.0.1:7117]",
 )
 @click.option(
     "--metrics",

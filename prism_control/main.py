@@ -63,13 +63,13 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--raft",
-    default="0.0.0.0:4200",
+    default="[::]:4200",
     show_default=True,
-    help="Address to listen on for other control nodes.",
+    help="Address to listen on for other control nodes. [::] means all addresses of IPv4 and IPv6.",
 )
 @click.option(
     "--api",
-    default="0.0.0.0:8008",
+    default="[::]:8008",
     show_default=True,
     help="Address to listen on for API clients and nodes. If this and --raft are on loopback, "
     "there is no TLS.",

@@ -2,12 +2,14 @@
 
 import contextlib
 import errno
+import ipaddress
 import logging
 import resource
 import socket
 import ssl
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import psutil
@@ -24,12 +26,16 @@ _EXPIRES_SOON_S: Final = 30 * 86_400.0
 _ANONYMOUS_SHARE: Final = 1 / 8
 #: With fewer places, ordinary clients would evict each other before their first call.
 _ANONYMOUS_MIN: Final = 16
-#: An address for documentation (RFC 5737). The route to it is the default route.
-_DEFAULT_ROUTE_PROBE: Final = "192.0.2.1"
+#: Addresses for documentation (RFC 5737, RFC 3849). The routes to them are the default routes.
+_DEFAULT_ROUTE_PROBES: Final = ("192.0.2.1", "2001:db8::1")
+#: IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC of <linux/in6.h>. A temporary address expires.
+_PREFER_STABLE_SOURCE: Final = (72, 2)
 
 
 def listen(address: Address, flag: str) -> list[socket.socket]:
     """Return sockets that are bound to an address: one for each address of the host.
+
+    The host `::` means all addresses of IPv4 and IPv6, also if the kernel has no IPv6.
 
     Args:
         address: The address; with port 0 the system chooses the port.
@@ -40,7 +46,10 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
     """
     try:
         infos = socket.getaddrinfo(
-            address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            "0.0.0.0" if address.is_wildcard and not _has_ipv6() else address.host,  # noqa: S104
+            address.port,
+            type=socket.SOCK_STREAM,
+            flags=socket.AI_PASSIVE,
         )
     except OSError as error:
         raise StartupError(f"{flag}: cannot resolve {address.host}: {error.strerror}") from None
@@ -51,6 +60,8 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
             with contextlib.ExitStack() as cleanup:
                 created = cleanup.enter_context(socket.socket(family, kind, protocol))
                 created.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                if family == socket.AF_INET6:  # the default depends on net.ipv6.bindv6only
+                    created.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
                 created.bind((host, port, *scope))
                 created.listen()
                 cleanup.pop_all()
@@ -64,6 +75,15 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
         bound.append(created)
         port = created.getsockname()[1]
     return bound
+
+
+def _has_ipv6() -> bool:
+    """Return whether this process can create IPv6 sockets."""
+    try:
+        socket.socket(socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
 
 
 def anonymous_connections_max(wanted: int) -> int:
@@ -82,25 +102,51 @@ def is_this_machine(host: str) -> bool:
     return True
 
 
-def own_host(peers: Iterable[Address] = ()) -> str:
+def own_host(peers: Iterable[Address] = (), listening: Iterable[Address] = ()) -> str:
     """Return the IP address at which other machines most likely reach this one. Blocking.
 
     This is the source address for packets to the first peer on another machine, or else the source
-    address of the default route, or else any address other than loopback. No packet is sent.
+    address of a default route, or else any address other than loopback. No packet is sent.
+
+    Args:
+        peers: Machines that this one connects to.
+        listening: The addresses of this daemon's ports. With 0.0.0.0, the result is never IPv6.
     """
-    for host in (*(each.host for each in peers), _DEFAULT_ROUTE_PROBE):
+    families = [socket.AF_INET]
+    if not any(each.is_wildcard and ":" not in each.host for each in listening):
+        families.append(socket.AF_INET6)
+    targets = (*(each.host for each in peers), *_DEFAULT_ROUTE_PROBES)
+    sources = (source for target in targets for source in _sources_for(target, families))
+    assigned = [each for device in psutil.net_if_addrs().values() for each in device]
+    others = (each.address for family in families for each in assigned if each.family == family)
+    return next(filter(_can_be_advertised, chain(sources, others)), "127.0.0.1")
+
+
+def _sources_for(host: str, families: Collection[int]) -> Iterator[str]:
+    """Yield the source address for each address of a host to which there is a route."""
+    try:
+        infos = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)
+    except OSError:
+        return
+    for family, kind, *_, target in infos:
+        if family not in families:
+            continue
         try:
-            family, *_, target = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
-            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            with socket.socket(family, kind) as probe:
+                if family == socket.AF_INET6:
+                    with contextlib.suppress(OSError):
+                        probe.setsockopt(socket.IPPROTO_IPV6, *_PREFER_STABLE_SOURCE)
                 probe.connect(target)
-                source = Address(probe.getsockname()[0], 0)
+                source = probe.getsockname()[0]
         except OSError:
             continue
-        if not source.is_loopback:
-            return source.host
-    addresses = (each for device in psutil.net_if_addrs().values() for each in device)
-    hosts = (each.address for each in addresses if each.family == socket.AF_INET)
-    return next((each for each in hosts if not Address(each, 0).is_loopback), "127.0.0.1")
+        yield source
+
+
+def _can_be_advertised(host: str) -> bool:
+    address = ipaddress.ip_address(host)
+    # Each device has a link-local IPv6 address, also in a network without IPv6.
+    return not address.is_loopback and not (address.version == 6 and address.is_link_local)
 
 
 def warn_if_expiring() -> None:

@@ -199,7 +199,7 @@ def _listen_address(settings: Settings) -> Address:
     """
     is_remote = any(not parse_address(each, "--control").is_loopback for each in settings.control)
     is_public = tls.is_enabled() or is_remote
-    listen = settings.listen or Address("0.0.0.0" if is_public else "127.0.0.1", PORT)  # noqa: S104
+    listen = settings.listen or Address("::" if is_public else "127.0.0.1", PORT)
     if tls.is_enabled():
         return listen
     if settings.insecure:
@@ -221,4 +221,4 @@ def _advertised(settings: Settings, listening: Address) -> str:
     if not listening.is_wildcard:
         return str(listening)
     control = (parse_address(each, "--control") for each in settings.control)
-    return str(Address(own_host(control), listening.port))
+    return str(Address(own_host(control, [listening]), listening.port))

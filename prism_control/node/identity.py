@@ -63,4 +63,5 @@ def _find_host(settings: NodeSettings, identity: Identity) -> str:
     for host in candidates:
         if host.partition(".")[0] == identity.name:
             return host
-    return next(filter(is_this_machine, candidates), "") or own_host(join)
+    listening = (settings.raft, settings.api)
+    return next(filter(is_this_machine, candidates), "") or own_host(join, listening)

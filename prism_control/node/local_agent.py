@@ -157,7 +157,7 @@ def _flags(settings: NodeSettings, me: Member) -> list[str]:
     listen = settings.api
     # Several control nodes on one machine use non-default ports, so their agents pick free ports.
     port, metrics_port = (7117, 9421) if api.port == API_PORT else (0, 0)
-    control = Address("127.0.0.1", api.port) if listen.host == "0.0.0.0" else api  # noqa: S104
+    control = Address("127.0.0.1", api.port) if listen.is_wildcard else api
     return [
         f"--name={me.name}",
         f"--control={control}",

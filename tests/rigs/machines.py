@@ -12,19 +12,25 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from ipaddress import ip_interface
 from pathlib import Path
+from typing import Final
 
 from tests.rigs.programs import environment, run_program
 from tests.rigs.waiting import WAIT_S, wait_for
+
+#: The IPv4 address of a machine, given its number.
+IPV4: Final = "10.214.0.{}/24"
+#: The IPv6 address of a machine, given its number.
+IPV6: Final = "fd00:214::{}/64"
 
 
 class Machine:
     """One machine. Commands run in its home directory, without any setting of Prism."""
 
-    def __init__(self, home: Path, address: str, hosts: Path, stack: ExitStack) -> None:
+    def __init__(self, home: Path, hosts: Path, stack: ExitStack) -> None:
         self.name = home.name
         self.home = home
-        self.address = address
         self.log = home / "log"
         self._daemons: list[subprocess.Popen[bytes]] = []
         home.mkdir()
@@ -114,21 +120,31 @@ def _hold_namespaces(stack: ExitStack, setup: str) -> int:
 
 
 @contextmanager
-def machines(directory: Path, names: Sequence[str]) -> Iterator[list[Machine]]:
-    """Yield machines in one network. If the block fails, print their logs."""
-    addresses = {name: f"10.214.0.{number}" for number, name in enumerate(names, start=1)}
+def machines(
+    directory: Path, names: Sequence[str], networks: Sequence[str] = (IPV4,)
+) -> Iterator[list[Machine]]:
+    """Yield machines that have an address in each network. If the block fails, print their logs."""
+    addresses = [
+        (name, ip_interface(network.format(number)))
+        for number, name in enumerate(names, start=1)
+        for network in networks
+    ]
     with ExitStack() as stack:
         bridge = _hold_namespaces(stack, "ip link add br0 up type bridge")
         made = []
         for number, name in enumerate(names):
             # As on Debian, a machine finds its own name on loopback.
-            known = addresses | {name: "127.0.1.1", "localhost": "127.0.0.1"}
+            known = [(host, str(address.ip)) for host, address in addresses if host != name]
+            known += [(name, "127.0.1.1"), ("localhost", "127.0.0.1")]
             hosts = directory / f"{name}.hosts"
-            hosts.write_text("".join(f"{address} {host}\n" for host, address in known.items()))
-            made.append(new := Machine(directory / name, addresses[name], hosts, stack))
+            hosts.write_text("".join(f"{address} {host}\n" for host, address in known))
+            made.append(new := Machine(directory / name, hosts, stack))
             link = f"ip link add v{number} up master br0 type veth peer eth0 netns {new.pid}"
             subprocess.run(("nsenter", f"--target={bridge}", "--net", *link.split()), check=True)
-            new.run(f"sh -c 'ip address add {new.address}/24 dev eth0; ip link set eth0 up'")
+            for own in (address for host, address in addresses if host == name):
+                # Without `nodad`, an IPv6 address is unusable for a second.
+                new.run(f"ip address add {own} dev eth0 {'nodad' if own.version == 6 else ''}")
+            new.run("ip link set eth0 up")
         try:
             yield made
         except BaseException:

@@ -14,10 +14,10 @@ from prism_agent.grants import Grants
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.network.copying import Endpoint
 from prism_contract.addresses import Address
-from prism_contract.errors import PrismError, StartupError
+from prism_contract.errors import PrismError
 from prism_contract.rpc import tls
+from prism_daemon_base import listening
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
-from prism_daemon_base.listening import anonymous_connections_max
 from prism_daemon_base.sockets import accept_connection
 
 logger = logging.getLogger(__name__)
@@ -57,17 +57,12 @@ class DirectPorts:
         self._open_forward = open_forward
         #: The timeouts of clients that have not sent their greeting yet, oldest first.
         self._unauthenticated: dict[asyncio.Timeout, None] = {}
-        family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
-        self._listener = socket.socket(family, socket.SOCK_STREAM)
-        try:
-            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._listener.bind((listen.host, listen.port))
-            self._listener.listen(_BACKLOG)
-        except OSError as error:
-            self._listener.close()
-            raise StartupError(
-                f"--direct-port: cannot listen on {listen}: {error.strerror}"
-            ) from None
+        bound = listening.listen(listen, "--direct-port")
+        # If the host is a name with several addresses, use one of them, and prefer IPv4.
+        self._listener, *others = sorted(bound, key=lambda each: each.family)
+        for each in others:
+            each.close()
+        self._listener.listen(_BACKLOG)
         self._listener.setblocking(False)
         #: The port to which gateways connect.
         self.port: int = self._listener.getsockname()[1]
@@ -87,7 +82,7 @@ class DirectPorts:
         Raises:
             TimeoutError: The timeout has expired, or newer clients have evicted this one.
         """
-        if len(self._unauthenticated) >= anonymous_connections_max(_UNAUTHENTICATED_MAX):
+        if len(self._unauthenticated) >= listening.anonymous_connections_max(_UNAUTHENTICATED_MAX):
             oldest = next(iter(self._unauthenticated))
             del self._unauthenticated[oldest]
             if not oldest.expired():
