@@ -87,6 +87,13 @@ class BatcherMetrics:
             registry=registry,
         )
 
+    def totals(self) -> tuple[int, int]:
+        """Return the number of all proposed requests, and that of their log entries."""
+        samples = [each for family in self.batch_size.collect() for each in family.samples]
+        requests = sum(each.value for each in samples if each.name.endswith("_sum"))
+        entries = sum(each.value for each in samples if each.name.endswith("_count"))
+        return int(requests), int(entries)
+
 
 class LeaderMetrics:
     """Metrics that change only on the leader."""

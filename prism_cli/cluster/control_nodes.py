@@ -1,5 +1,6 @@
 """The commands of `prismctl control-node`, for the control nodes that hold the replicated state."""
 
+from operator import attrgetter
 from typing import Annotated
 
 import typer
@@ -10,19 +11,36 @@ from prism_cli.cluster.views import CONTROL_NODE_COLUMNS, CONTROL_NODE_FACTS
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
-from prism_cli.terminal.output import write_change, write_list, write_one
+from prism_cli.terminal.output import (
+    name_order,
+    write_change,
+    write_list,
+    write_live_tables,
+    write_one,
+)
+from prism_cli.watching import Every, Watch, repeat
+from prism_client.sync.client import Client
 
 
-@command("ls", examples=["prismctl control-node ls", "prismctl --api node2:8008 control-node ls"])
-def ls(settings: Settings) -> None:
+@command(
+    "ls",
+    examples=[
+        "prismctl control-node ls",
+        "prismctl control-node ls --watch",
+        "prismctl --api node2:8008 control-node ls",
+    ],
+)
+def ls(settings: Settings, watch: Watch = False, every: Every = None) -> None:
     """List the control nodes, as seen by the control node that answers.
 
     This also works if the cluster has no leader.
     """
-    nodes = _list_nodes(settings)
-    write_list(
-        settings.format, nodes, CONTROL_NODE_COLUMNS, lambda node: str(node.name), by_name=True
-    )
+    name = attrgetter("name")
+    if watch:
+        rounds = repeat(settings, _read_nodes, every)
+        write_live_tables(settings.format, rounds, CONTROL_NODE_COLUMNS, name)
+    else:
+        write_list(settings.format, _list_nodes(settings), CONTROL_NODE_COLUMNS, name)
 
 
 @command(
@@ -94,8 +112,14 @@ def transfer_leader(
 
 
 def _list_nodes(settings: Settings) -> list[cluster_pb2.ControlNode]:
+    with Client(settings.client_config()) as client:
+        return _read_nodes(client)
+
+
+def _read_nodes(client: Client) -> list[cluster_pb2.ControlNode]:
     request = cluster_pb2.ListControlNodesRequest()
-    return list(call(settings, lambda stubs: stubs.cluster.ListControlNodes, request).control_nodes)
+    nodes = client.call(lambda stubs: stubs.cluster.ListControlNodes, request).control_nodes
+    return sorted(nodes, key=lambda node: name_order(node.name))
 
 
 def _find(nodes: list[cluster_pb2.ControlNode], text: str) -> cluster_pb2.ControlNode:

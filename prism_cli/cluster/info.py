@@ -6,27 +6,36 @@ from typing import Annotated
 import typer
 from prism.cluster.v1 import cluster_pb2
 
-from prism_cli.calls import call
 from prism_cli.cluster.views import info_rows
 from prism_cli.command import command
 from prism_cli.files import errors_of
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import write_details, write_unless_table
+from prism_cli.terminal.output import write_details, write_live_details, write_unless_table
 from prism_cli.terminal.quantities import format_bytes
+from prism_cli.watching import Every, Watch, repeat
 from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
 
 
-@command("info", examples=["prismctl info", "prismctl info -o json"])
-def info(settings: Settings) -> None:
+@command("info", examples=["prismctl info", "prismctl info --watch", "prismctl info -o json"])
+def info(settings: Settings, watch: Watch = False, every: Every = None) -> None:
     """Show the state of the cluster: warnings, leader, control nodes, nodes and sandboxes.
 
-    It says whether the work is protected, what commands wait for, and when a disk is full.
-    This also works if the cluster has no leader.
+    It says whether the work is protected, what commands wait for, when a disk is full, and whether
+    requests are batched. This also works if the cluster has no leader.
     """
-    request = cluster_pb2.GetClusterRequest(with_findings=True)
-    cluster = call(settings, lambda stubs: stubs.cluster.GetCluster, request)
+    if watch:
+        rounds = repeat(settings, lambda client: [_get_cluster(client)], every)
+        write_live_details(settings.format, rounds, info_rows, lambda cluster: str(cluster.id))
+        return
+    with Client(settings.client_config()) as client:
+        cluster = _get_cluster(client)
     write_details(settings.format, cluster, cluster.id, info_rows(cluster))
+
+
+def _get_cluster(client: Client) -> cluster_pb2.Cluster:
+    request = cluster_pb2.GetClusterRequest(with_findings=True)
+    return client.call(lambda stubs: stubs.cluster.GetCluster, request)
 
 
 @command("backup", examples=["prismctl backup prism.backup"])

@@ -1,11 +1,10 @@
 """The commands of `prismctl node`."""
 
 import sys
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from operator import itemgetter
-from typing import Annotated, Any, Final
+from operator import attrgetter, itemgetter
+from typing import Annotated, Any
 
 import typer
 from prism.node.v1 import node_pb2
@@ -43,15 +42,12 @@ from prism_cli.terminal.output import (
     write_live_tables,
     write_removed,
 )
+from prism_cli.watching import Every, Watch, repeat
 from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError, PrismError
-
-#: Time between two measurements of --watch without --every.
-_EVERY_S_DEFAULT: Final = 2.0
-
 
 Node = Annotated[
     str,
@@ -59,24 +55,35 @@ Node = Annotated[
 ]
 
 
-@command("ls", examples=["prismctl node ls", "prismctl node ls -o json"])
-def ls(settings: Settings) -> None:
+@command(
+    "ls", examples=["prismctl node ls", "prismctl node ls --watch", "prismctl node ls -o json"]
+)
+def ls(settings: Settings, watch: Watch = False, every: Every = None) -> None:
     """List the nodes with their state, resources and runtimes.
 
     CPU, MEMORY and DISK show what each machine uses, and what it has. RESERVED names the resource
     of which sandboxes have reserved the largest share. A node can offer more than it has, because
     most sandboxes use far less than their limits. For all reservations: prismctl node info
     """
+    name = attrgetter("name")
+    if watch:
+        rounds = repeat(settings, _read_nodes, every)
+        write_live_tables(settings.format, rounds, (*COLUMNS, PROBLEM_COLUMN), name)
+        return
     with Client(settings.client_config()) as client:
-        nodes = [_with_drain_progress(client, node) for node in list_nodes(client)]
+        nodes = _read_nodes(client)
     write_list(
         settings.format,
         nodes,
         (*COLUMNS, PROBLEM_COLUMN) if any(map(PROBLEM_COLUMN.value, nodes)) else COLUMNS,
-        lambda node: str(node.name),
+        name,
         empty="there are no nodes; to add one, start prism-agent (see prism-agent --help)",
-        by_name=True,
     )
+
+
+def _read_nodes(client: Client) -> list[node_pb2.Node]:
+    nodes = (_with_drain_progress(client, node) for node in list_nodes(client))
+    return sorted(nodes, key=lambda node: name_order(node.name))
 
 
 def _with_drain_progress(client: Client, node: node_pb2.Node) -> node_pb2.Node:
@@ -112,26 +119,14 @@ def info(settings: Settings, node: Node) -> None:
     "top",
     examples=["prismctl node top", "prismctl node top --watch", "prismctl node top -w --every 5s"],
 )
-def top(
-    settings: Settings,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Repeat until Ctrl-C.")] = False,
-    every: Annotated[
-        float | None,
-        time_option("--every", f"Interval of --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]"),
-    ] = None,
-) -> None:
+def top(settings: Settings, watch: Watch = False, every: Every = None) -> None:
     """Show the current CPU, memory and disk usage of all nodes."""
-
-    def rounds(client: Client) -> Iterator[list[dict[str, Any]]]:
-        while True:
-            yield measure(client)
-            time.sleep(every or _EVERY_S_DEFAULT)
-
+    name = itemgetter("node_name")
+    if watch:
+        write_live_tables(settings.format, repeat(settings, measure, every), TOP_COLUMNS, name)
+        return
     with Client(settings.client_config()) as client:
-        if watch:
-            write_live_tables(settings.format, rounds(client), TOP_COLUMNS, itemgetter("node_name"))
-        else:
-            write_list(settings.format, measure(client), TOP_COLUMNS, itemgetter("node_name"))
+        write_list(settings.format, measure(client), TOP_COLUMNS, name)
 
 
 def list_nodes(client: Client) -> list[node_pb2.Node]:

@@ -298,6 +298,10 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 def write_fields(fields: Sequence[tuple[str, str]]) -> None:
     """Write aligned lines of the form `title: value`. An empty title continues a list."""
+    sys.stdout.writelines(_field_lines(fields))
+
+
+def _field_lines(fields: Sequence[tuple[str, str]]) -> Iterator[str]:
     width = max((len(title) for title, _ in fields), default=0) + 1
     has_colors = sys.stdout.isatty() and not are_colors_disabled()
     for title, value in fields:
@@ -306,7 +310,7 @@ def write_fields(fields: Sequence[tuple[str, str]]) -> None:
         first, _, rest = text.partition(" ")
         if has_colors and (style := _STYLES.get(first.rstrip(":,"))):
             text = f"{_ansi(style)}{first}\x1b[0m {rest}"
-        sys.stdout.write(f"{label:<{width}} {text}".rstrip() + "\n")
+        yield f"{label:<{width}} {text}".rstrip() + "\n"
 
 
 def _ansi(style: str) -> str:
@@ -429,4 +433,29 @@ def write_live_tables(
             sys.stdout.flush()
         else:
             for item in items:
+                write_record(output, item, name(item))
+
+
+def write_live_details(
+    output: Format,
+    rounds: Iterable[Sequence[Any]],
+    lines: Callable[[Any], Sequence[tuple[str, str]]],
+    name: Callable[[Any], str],
+) -> None:
+    """Write a series of results as `write_details` does. A round has one result, or none."""
+    if output is Format.TABLE and sys.stdout.isatty():
+        from rich.live import Live
+        from rich.text import Text
+
+        with Live(console=console(), auto_refresh=False) as live:
+            for items in rounds:
+                text = "".join(line for item in items for line in _field_lines(lines(item)))
+                live.update(Text.from_ansi(text.rstrip()), refresh=True)
+        return
+    for items in rounds:
+        for item in items:
+            if output is Format.TABLE:
+                write_fields([*lines(item), ("", "")])  # an empty line ends each round
+                sys.stdout.flush()
+            else:
                 write_record(output, item, name(item))

@@ -170,3 +170,22 @@ def limits(machines: Mapping[str, Vitals]) -> Finding:
     return _finding(
         "Limits", f"no other limit of a node or the leader is above {_LIMIT_RATIO_MAX:.0%}"
     )
+
+
+def batching(active: Sequence[str] | None, requests: int, entries: int) -> Iterator[Finding]:
+    """Say whether requests share entries of the log.
+
+    Args:
+        active: The names of the queues that batch now; None if batching is turned off.
+        requests: The requests that this process has proposed since its start.
+        entries: The entries in which it has proposed them.
+    """
+    if active is None:
+        text = "off, because the leader has --batching-enabled=false"
+    elif active:
+        text = f"active now, for these kinds of requests: {', '.join(active)}"
+    else:
+        text = "not needed now: requests are few, so each gets its own log entry"
+    yield _finding("Batching", text)
+    text = f"since its start, the leader has put {requests:,} requests in {entries:,} log entries"
+    yield _finding("Batching", text)

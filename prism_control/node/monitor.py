@@ -14,6 +14,7 @@ from msgspec.structs import asdict
 from prism.agent.v1 import agent_pb2
 from prism.cluster.v1 import cluster_pb2
 
+from prism_control.batching.batcher import Batcher
 from prism_control.calls import shared_channels
 from prism_control.calls.context import DEFAULT_PROJECT, ApiContext
 from prism_control.data.quota import stored_amounts
@@ -47,6 +48,7 @@ class Monitor:
         calls: Limits the calls of its clients.
         vitals: Returns what a node has last reported, by its id; None if it has not.
         metrics: Gets the gauges.
+        batcher: The queues of proposals; None if batching is turned off.
     """
 
     def __init__(
@@ -56,12 +58,15 @@ class Monitor:
         calls: CallLimiter,
         vitals: Callable[[str], agent_pb2.Vitals | None],
         metrics: ControlMetrics,
+        batcher: Batcher | None,
     ) -> None:
         self._api = api
         self._data_dir = data_dir
         self._calls = calls
         self._vitals = vitals
         self._metrics = metrics.leader
+        self._batch_metrics = metrics.batcher
+        self._batcher = batcher
         self._trend = DiskTrend()
         #: The last sample.
         self._uses: list[LimitUse] = []
@@ -148,7 +153,13 @@ class Monitor:
             *findings.speed(nodes, machine.counts[SandboxState.PENDING]),
             *findings.disks(machines, len(machine.nodes()) - len(nodes)),
             findings.limits(machines),
+            *findings.batching(self._batching_queues(), *self._batch_metrics.totals()),
         )
+
+    def _batching_queues(self) -> list[str] | None:
+        if self._batcher is None:
+            return None
+        return [name for name, (*_, is_batching) in self._batcher.queues().items() if is_batching]
 
 
 def _room(machine: Machine) -> Iterator[LimitUse]:

@@ -442,7 +442,10 @@ class ControlNode:
         own = OwnRegion(context.machine, self._cluster_id)
         regions = RegionServicer(context, own, self._cluster_id, self._regions, self._peers)
         data_dir = self._settings.data_dir
-        monitor = Monitor(context, data_dir, server.limiter, dispatcher.vitals, self._metrics)
+        batching = batcher if self._settings.batching.enabled else None
+        monitor = Monitor(
+            context, data_dir, server.limiter, dispatcher.vitals, self._metrics, batching
+        )
         view = ClusterView(
             cluster=self._cluster,
             control_nodes=self._control_node_protos,

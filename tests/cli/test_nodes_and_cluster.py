@@ -18,7 +18,7 @@ from prism_cli.doctor import api_check, port_checks
 from prism_cli.node import draining
 from prism_cli.settings import Settings
 from prism_contract import errors
-from tests.cli.runners import Run
+from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.prism import FakePrism
 
 
@@ -227,3 +227,19 @@ def test_drain_names_a_moved_sandbox_that_has_found_no_node(
     fake.put("box", pb.SANDBOX_STATE_PENDING, node_id="another")
     done = inline("node", "drain", "agent-1", "--deadline", "1s", "--wait")
     assert b"not running yet: 1 sandbox (box)" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["info", "node ls", "control-node ls"])
+@pytest.mark.usefixtures("node")
+def test_a_watch_writes_lines_of_json_until_its_token_is_refused(
+    command: str, spawn: Spawn, fake: FakePrism
+) -> None:
+    fake.answers["GetCluster"] = cluster_pb2.Cluster(id="c1")
+    listed = cluster_pb2.ListControlNodesResponse(control_nodes=[{"name": "one"}])
+    fake.answers["ListControlNodes"] = listed
+    watch = spawn(*command.split(), "--watch", "--every=0.01s", "-o", "json")
+    assert json.loads(watch.stdout.readline()) == json.loads(watch.stdout.readline())
+    for method in ("GetCluster", "ListNodes", "ListControlNodes"):
+        fake.fail(method, errors.UnauthenticatedError("the token is revoked"))
+    assert b"the token is revoked" in watch.communicate()[1]
+    assert watch.returncode == 1

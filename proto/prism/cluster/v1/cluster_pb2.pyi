@@ -292,8 +292,8 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
-        """Whether the work is protected, what it waits for, when a disk is full, and which limit is near.
-        Set in a watch, and with `with_findings`.
+        """Whether the work is protected, what it waits for, when a disk is full, which limit is near, and
+        whether requests are batched. Set in a watch, and with `with_findings`.
         """
 
     def __init__(
@@ -337,7 +337,7 @@ class Finding(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     RUNBOOK_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
-    """"Protection", "Speed", "Disk" or "Limits"."""
+    """"Protection", "Speed", "Disk", "Limits" or "Batching"."""
     text: _builtins.str
     """The statement."""
     runbook: _builtins.str

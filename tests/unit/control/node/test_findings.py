@@ -14,6 +14,7 @@ from prism.cluster.v1.cluster_pb2 import Finding
 from prism_contract.limits import GIB, MIB
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.dispatch.messages import read_vitals
+from prism_control.metrics import ControlMetrics
 from prism_control.node import findings, monitor
 from prism_control.state.machine import Machine
 from prism_daemon_base.disk_trend import DiskTrend, measure_disk
@@ -113,7 +114,7 @@ async def test_a_new_leader_promises_nothing_and_callers_share_the_findings(
 ) -> None:
     monkeypatch.setattr(monitor, "time", clock := Mock())
     api = Mock(machine=Machine, memory=LeaderMemory())
-    subject = monitor.Monitor(api, Path(), CallLimiter(), Mock(), Mock())
+    subject = monitor.Monitor(api, Path(), CallLimiter(), Mock(), ControlMetrics(), None)
     for now_s, term, is_known in (100, 1, False), (115, 1, True), (120, 3, False), (135, 3, True):
         clock.monotonic.return_value = now_s
         api.leader_term.return_value = term
