@@ -156,6 +156,7 @@ _NODE: Final = CommandGroup(
             "ls": Entry("List the nodes", "node.commands"),
             "info": Entry("Show the details of a node", "node.commands"),
             "top": Entry("Show what the sandboxes of each node use", "node.commands"),
+            "grant": Entry("Get a secret for grpcurl on the port of a node", "node.commands"),
             "cordon": Entry("Place no new sandboxes on a node", "node.commands"),
             "uncordon": Entry("Place new sandboxes on a node again", "node.commands"),
             "drain": Entry("Move the sandboxes away from a node", "node.commands"),

@@ -20,7 +20,7 @@ from prism.snapshot.v1 import files_pb2
 
 from prism_agent.api.execs import AgentService
 from prism_agent.api.snapshot_files import SnapshotFileService
-from prism_agent.grants import Grants
+from prism_agent.grants import Grant, Grants
 from prism_agent.reconciler.model import Desired, Phase, Sandbox, WantedSandbox
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
@@ -89,7 +89,7 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         port = (request.sandbox, request.port) if request.port else None
         client = Caller(
             request.name,
-            Role.USER,
+            Role.VIEWER if request.is_for_node else Role.USER,
             request.project,
             port,
             credential=request.credential,
@@ -105,13 +105,30 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         if headers.get(":path", "").startswith("/prism.direct.v1.DirectService/"):
             raise _no_grant()
         raise PermissionDeniedError(
-            "this call needs a certificate of this cluster: use the API of a control node"
+            "this call needs a certificate of this cluster or a valid grant, because nodes accept "
+            "no tokens: use the API of a control node, or see `prismctl node grant --help`"
         )
 
-    async def _identify(self, _method: str, context: ServerCall) -> Caller:
+    def _find_grant(self) -> Grant | None:
         text = caller.metadata_text(caller.metadata.get(), direct.GRANT)
-        grant = self._grants.find(_greeting(text))
-        if grant is None or grant.caller.only_port:
+        return self._grants.find(_greeting(text))
+
+    def identify_operator(self) -> Caller:
+        """Return the operator whose grant for this node the current call has (docs/adr/0276).
+
+        Raises:
+            PermissionDeniedError: The grant has ended, or is one for sandboxes.
+        """
+        grant = self._find_grant()
+        if grant is None or grant.caller.role is not Role.VIEWER:
+            raise PermissionDeniedError(
+                "this call needs a valid grant for the node: get one with `prismctl node grant`"
+            )
+        return grant.caller
+
+    async def _identify(self, _method: str, context: ServerCall) -> Caller:
+        grant = self._find_grant()
+        if grant is None or grant.caller.only_port or grant.caller.role is not Role.USER:
             raise _no_grant()
         grant.uses[context] = partial(_interrupt, context)
         context.add_done_callback(grant.uses.__delitem__)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import grpc.aio
@@ -29,6 +30,8 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller
 from prism_daemon_base.caller import Caller
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_guard import Identify
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.local_user import user_of_call, user_of_listener
 from prism_daemon_base.grpc_server.server import RpcServer
@@ -36,11 +39,16 @@ from prism_daemon_base.grpc_server.server import RpcServer
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Public calls: every caller may make them, including other users of this machine.
 _PUBLIC: Final = ("/grpc.health.v1.", "/grpc.reflection.")
+#: The calls that an operator may make with a grant for this node. They change nothing.
+_FOR_OPERATORS: Final = frozenset(
+    {"/prism.node.v1.NodeService/GetResources", "/prism.node.v1.NodeService/GetHealth"}
+)
 _CONTROL_NODE: Final = Caller("(control node)")
 
 
 def add_services(
     server: RpcServer,
+    identify: Identify,
     direct: DirectService,
     sandboxes: AgentService,
     node: NodeService,
@@ -55,7 +63,10 @@ def add_services(
     moves: MoveService,
     downloads: DownloadService,
 ) -> None:
-    """Register the services. Agents may only read chunks and responses, and send segments."""
+    """Register the services. Agents may only read chunks and responses, and send segments.
+
+    `identify` is the server's check of callers.
+    """
     direct.add_to(server, sandboxes, saved_files)
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
@@ -95,7 +106,22 @@ def add_services(
         PeerRole.AGENT,
         limiter=CallLimiter(),
     )
-    server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, PeerRole.CONTROL)
+    server.add(
+        node_pb2_grpc.add_NodeServiceServicer_to_server,
+        node,
+        identify=partial(_identify_for_node_service, identify, direct),
+    )
+
+
+async def _identify_for_node_service(
+    identify: Identify, direct: DirectService, method: str, context: ServerCall
+) -> Caller:
+    """Admit control nodes to all calls, and operators with a grant to those that only read."""
+    if method in _FOR_OPERATORS and caller.is_direct():
+        return direct.identify_operator()
+    if tls.is_enabled():
+        caller.require_role(context, (PeerRole.CONTROL,))
+    return await identify(method, context)
 
 
 class CallerCheck:

@@ -119,7 +119,7 @@ class Agent:
                     self._settings, data, bucket, self._wait_for_session, self._watchdog
                 )
                 async with self._parts.content, self._parts.store:
-                    built = await self._parts.build(registry, server)
+                    built = await self._parts.build(registry, server, check.identify)
                     await self._serve(server, metrics_server, built)
                     await built.close(releases_volumes=settings.on_exit == "delete")
             finally:

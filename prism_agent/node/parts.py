@@ -74,6 +74,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
 from prism_contract.addresses import Address
 from prism_contract.threads import run_in_thread
+from prism_daemon_base.grpc_server.call_guard import Identify
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.watchdog import Watchdog
@@ -163,8 +164,13 @@ class AgentParts:
         self.store = ImageStore(content, settings.images, self._images_in_use)
         self._snapshots = SnapshotStore(SnapshotLayers(content, data.path / "image", data.frozen))
 
-    async def build(self, registry: CollectorRegistry, server: RpcServer) -> BuiltParts:
-        """Create all parts, and add the services of the node's API to a server."""
+    async def build(
+        self, registry: CollectorRegistry, server: RpcServer, identify: Identify
+    ) -> BuiltParts:
+        """Create all parts, and add the services of the node's API to a server.
+
+        `identify` is the server's check of callers.
+        """
         settings = self._settings
         data = self._data
         node_id = self._node_id
@@ -223,7 +229,7 @@ class AgentParts:
         direct = DirectPorts(listen, grants, sandboxes.access.open_forward)
         clients = DirectService(grants, sandboxes.access, direct.port, settings.audit)
         service = NodeService(resources, health, partial(self._crash, sandboxes, keeper))
-        self._add_services(server, local, service, clients, volumes, moves)
+        self._add_services(server, identify, local, service, clients, volumes, moves)
 
         await self._adopt_sandboxes(local)
         background = [vitals.run, *self._background_tasks(local, node, direct, volumes.network)]
@@ -401,6 +407,7 @@ class AgentParts:
     def _add_services(
         self,
         server: RpcServer,
+        identify: Identify,
         local: _LocalParts,
         node_service: NodeService,
         direct: DirectService,
@@ -420,6 +427,7 @@ class AgentParts:
         machines = MachineFiles(snapshots.layers, local.machine.journal, runtimes)
         add_services(
             server=server,
+            identify=identify,
             direct=direct,
             sandboxes=AgentService(sandboxes, local.machine.networks.connections),
             node=node_service,

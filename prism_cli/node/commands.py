@@ -7,6 +7,7 @@ from operator import attrgetter, itemgetter
 from typing import Annotated, Any
 
 import typer
+from prism.direct.v1 import direct_pb2
 from prism.node.v1 import node_pb2
 
 from prism_cli.calls import call
@@ -147,6 +148,20 @@ def measure(client: Client) -> list[dict[str, Any]]:
             data |= message_to_dict(answer)
         measured.append(data)
     return measured
+
+
+@command("grant", examples=["prismctl node grant agent1", "prismctl node grant agent1 -o json"])
+def grant(settings: Settings, node: Node) -> None:
+    """Print a secret with which grpcurl can read the state of a node on the node's own port.
+
+    Nodes accept no tokens. Send this secret as the header `prism-grant`, with `-authority
+    NODE.agent.prism`. It allows reflection, and GetHealth and GetResources of NodeService, on this
+    node only. It ends with your token, when the agent restarts, or after ten minutes without these
+    two calls. Only operators can get it.
+    """
+    request = direct_pb2.CreateNodeGrantRequest(node=node)
+    created = call(settings, lambda stubs: stubs.grants.CreateNodeGrant, request)
+    write_change(settings.format, created, created.secret)
 
 
 @command("cordon", examples=["prismctl node cordon agent1"])

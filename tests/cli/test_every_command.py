@@ -54,7 +54,7 @@ ARGUMENTS = {
     "invite control-node": "", "invite agent": "", "invite laptop": "a", "invite revoke": "",
     "cert init": "", "cert issue": "control",
     "node ls": "", "node info": "a", "node top": "", "node cordon": "a", "node uncordon": "a",
-    "node drain": "a", "node rm": "a",
+    "node grant": "a", "node drain": "a", "node rm": "a",
     "node-group create": "a --provider local --max 1", "node-group ls": "", "node-group info": "a",
     "node-group update": "a --min 0", "node-group rm": "a",
     "control-node ls": "", "control-node info": "a", "control-node add": "127.0.0.1:9",

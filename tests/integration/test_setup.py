@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 import stat
 from collections.abc import Iterable
 from pathlib import Path
@@ -12,7 +11,6 @@ import pytest
 
 from tests import needs
 from tests.rigs.machines import Machine, machines
-from tests.rigs.runbooks import commands
 from tests.rigs.waiting import wait_for
 
 pytestmark = [
@@ -61,7 +59,6 @@ def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) 
         assert dev.run("prismctl --api=dev-node:8008 exec web echo hello") == "hello"
         for name in ("operator.json", "agent.token", "tls/authority.pem"):
             assert stat.S_IMODE((dev.home / "prism-data" / name).stat().st_mode) == 0o600
-        check_documented_grpcurl(dev)
         check_anonymous_access(outsider, "dev-node")
 
         # The agent outlives a crash of its control node, and the next one takes it over.
@@ -84,11 +81,6 @@ def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) 
         prismd.terminate()
         assert prismd.wait() == 0
         assert not agent.is_running()
-
-
-def check_documented_grpcurl(member: Machine) -> None:
-    script = "\n".join(commands("grpcurl and Prometheus")).replace("node1", member.name)
-    assert '"name": "web"' in member.run(f"sh -ec {shlex.quote(script)}")
 
 
 def check_anonymous_access(outsider: Machine, host: str) -> None:

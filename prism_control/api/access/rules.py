@@ -63,7 +63,11 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "WriteArchive": _USER,
     },
     # A viewer gets an empty grant, so that the audit log shows no refusal for it.
-    "prism.direct.v1.GrantService": {"CreateGrant": _VIEWER, "FindCause": _USER},
+    "prism.direct.v1.GrantService": {
+        "CreateGrant": _VIEWER,
+        "FindCause": _USER,
+        "CreateNodeGrant": _OPERATOR,
+    },
     "prism.project.v1.ProjectService": {
         # These three return only the caller's project, except to operators.
         "GetProject": _VIEWER,

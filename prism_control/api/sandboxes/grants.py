@@ -14,11 +14,11 @@ from prism.direct.v1 import direct_pb2_grpc
 
 from prism_contract import direct
 from prism_contract.addresses import Address, parse_address
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.rpc import tls
 from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.calls import validation
-from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options
+from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options, find_node
 from prism_control.calls.context import (
     ApiContext,
     current_project,
@@ -91,6 +91,25 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
             if tls.is_enabled():
                 name = node.name if node.is_certified else ""
                 _, grant.certified_name = tls.target_name_option(tls.PeerRole.AGENT, name)
+        return grant
+
+    async def CreateNodeGrant(
+        self, request: pb.CreateNodeGrantRequest, context: Context
+    ) -> pb.NodeGrant:
+        """Return a grant that reads the state of one node (docs/adr/0276)."""
+        me = caller.identity.get()
+        if not self._may_call_nodes(me):
+            raise WrongStateError("a grant needs a token: send one to the region of the node")
+        node = find_node(await latest_machine(self._api, context), request.node)
+        wanted = agent_pb2.AddGrantRequest(name=me.name, credential=me.credential, is_for_node=True)
+        agent = agent_pb2_grpc.NodeGrantServiceStub(self._api.channel_to(node))
+        added = await call_agent(agent.AddGrant(wanted, **call_options(AGENT_TIMEOUT_S)), node.name)
+        if len(added.secret) != SECRET_BYTES:
+            raise WrongStateError(f"node {node.name} has too many grants: retry in some minutes")
+        grant = pb.NodeGrant(secret=added.secret.hex(), address=node.address)
+        if tls.is_enabled():
+            name = node.name if node.is_certified else ""
+            _, grant.certified_name = tls.target_name_option(tls.PeerRole.AGENT, name)
         return grant
 
     def _may_call_nodes(self, me: caller.Caller) -> bool:

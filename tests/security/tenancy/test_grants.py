@@ -89,7 +89,9 @@ async def test_another_project_gets_no_grant_and_no_cause(arena: Arena) -> None:
         metadata = bearer(red.secret)
         found = attack("API", channel, metadata, arena.names, red.sandbox, service="GrantService")
     check(found, arena.names)
-    assert {each.known.kind for each in found} == {"NOT_FOUND"}
+    for each in found:
+        is_for_operators = each.call.endswith("CreateNodeGrant")
+        assert each.known.kind == ("PERMISSION_DENIED" if is_for_operators else "NOT_FOUND")
     assert arena.node.reason("CreateGrant", metadata, sandbox=arena.names.sandbox[1]) == "NOT_FOUND"
     many_details = b"\x1a\x00" * 5000
     long_text = status_pb2.Status(message="x" * 500_000)

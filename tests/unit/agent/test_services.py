@@ -25,12 +25,14 @@ from prism_daemon_base.capabilities import Capability
 
 def test_each_service_needs_the_certificate_of_a_control_node() -> None:
     server = Mock()
-    add_services(server, DirectService(Mock(), Mock(), 0, None), *(Mock() for _ in range(12)))
+    direct = DirectService(Mock(), Mock(), 0, None)
+    add_services(server, Mock(), direct, *(Mock() for _ in range(12)))
     roles = {call.args[0].__name__: call.args[2:] for call in server.add.call_args_list}
     assert roles.pop("add_ChunkServiceServicer_to_server") == (PeerRole.CONTROL, PeerRole.AGENT)
     assert roles.pop("add_AnswerServiceServicer_to_server") == (PeerRole.AGENT,)
     assert roles.pop("add_SegmentServiceServicer_to_server") == (PeerRole.AGENT,)
     assert roles.pop("add_DirectServiceServicer_to_server") == ()  # it needs a grant
+    assert roles.pop("add_NodeServiceServicer_to_server") == ()  # its `identify` checks the role
     assert set(roles.values()) == {(PeerRole.CONTROL,)}
 
 

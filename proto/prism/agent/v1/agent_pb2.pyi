@@ -351,6 +351,7 @@ class AddGrantRequest(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     AUDIT_LEVEL_FIELD_NUMBER: _builtins.int
     EXPIRE_S_FIELD_NUMBER: _builtins.int
+    IS_FOR_NODE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the client, for logs."""
     project: _builtins.str
@@ -367,6 +368,8 @@ class AddGrantRequest(_message.Message):
     """What the node's audit log must record: 0 nothing, 1 changes, 2 also reads."""
     expire_s: _builtins.int
     """When the client's ticket expires, in seconds since 1970; 0 without a ticket."""
+    is_for_node: _builtins.bool
+    """If true, the client may only read the state of the node, and may use no sandbox."""
     def __init__(
         self,
         *,
@@ -377,10 +380,11 @@ class AddGrantRequest(_message.Message):
         port: _builtins.int = ...,
         audit_level: _builtins.int = ...,
         expire_s: _builtins.int = ...,
+        is_for_node: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_level", b"audit_level", "credential", b"credential", "expire_s", b"expire_s", "name", b"name", "port", b"port", "project", b"project", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_level", b"audit_level", "credential", b"credential", "expire_s", b"expire_s", "is_for_node", b"is_for_node", "name", b"name", "port", b"port", "project", b"project", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,58 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class CreateNodeGrantRequest(_message.Message):
+    """Request for CreateNodeGrant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """Id or name of the node, or a unique prefix of either."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateNodeGrantRequest: _TypeAlias = CreateNodeGrantRequest  # noqa: Y015
+
+@_typing.final
+class NodeGrant(_message.Message):
+    """The permission to read the state of one node. It ends as a Grant does."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CERTIFIED_NAME_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """The value for the metadata `prism-grant`."""
+    address: _builtins.str
+    """HOST:PORT to connect to."""
+    certified_name: _builtins.str
+    """The name for which the node's certificate must be valid. Empty: the node does not use TLS."""
+    def __init__(
+        self,
+        *,
+        secret: _builtins.str = ...,
+        address: _builtins.str = ...,
+        certified_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "certified_name", b"certified_name", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeGrant: _TypeAlias = NodeGrant  # noqa: Y015
+
+@_typing.final
 class CreateGrantRequest(_message.Message):
     """Request for CreateGrant."""
 

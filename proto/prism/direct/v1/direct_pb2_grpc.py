@@ -29,6 +29,11 @@ class GrantServiceStub(object):
                 request_serializer=prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseRequest.SerializeToString,
                 response_deserializer=prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseResponse.FromString,
                 _registered_method=True)
+        self.CreateNodeGrant = channel.unary_unary(
+                '/prism.direct.v1.GrantService/CreateNodeGrant',
+                request_serializer=prism_dot_direct_dot_v1_dot_direct__pb2.CreateNodeGrantRequest.SerializeToString,
+                response_deserializer=prism_dot_direct_dot_v1_dot_direct__pb2.NodeGrant.FromString,
+                _registered_method=True)
 
 
 class GrantServiceServicer(object):
@@ -50,6 +55,14 @@ class GrantServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateNodeGrant(self, request, context):
+        """Returns a secret with which an operator can inspect one node on its own port. It allows
+        reflection, gRPC's health checks, and GetResources and GetHealth of NodeService.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_GrantServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -62,6 +75,11 @@ def add_GrantServiceServicer_to_server(servicer, server):
                     servicer.FindCause,
                     request_deserializer=prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseRequest.FromString,
                     response_serializer=prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseResponse.SerializeToString,
+            ),
+            'CreateNodeGrant': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateNodeGrant,
+                    request_deserializer=prism_dot_direct_dot_v1_dot_direct__pb2.CreateNodeGrantRequest.FromString,
+                    response_serializer=prism_dot_direct_dot_v1_dot_direct__pb2.NodeGrant.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -119,6 +137,33 @@ class GrantService(object):
             '/prism.direct.v1.GrantService/FindCause',
             prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseRequest.SerializeToString,
             prism_dot_direct_dot_v1_dot_direct__pb2.FindCauseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateNodeGrant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.direct.v1.GrantService/CreateNodeGrant',
+            prism_dot_direct_dot_v1_dot_direct__pb2.CreateNodeGrantRequest.SerializeToString,
+            prism_dot_direct_dot_v1_dot_direct__pb2.NodeGrant.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,10 @@ class GrantServiceStub:
     """Returns the error that a failed call of DirectService would have had on port 8008. A node only
     knows that a sandbox has ended; the control plane knows why, and whether it comes back.
     """
+    CreateNodeGrant: _grpc.UnaryUnaryMultiCallable[_direct_pb2.CreateNodeGrantRequest, _direct_pb2.NodeGrant]
+    """Returns a secret with which an operator can inspect one node on its own port. It allows
+    reflection, gRPC's health checks, and GetResources and GetHealth of NodeService.
+    """
 
 @_typing.type_check_only
 class GrantServiceAsyncStub(GrantServiceStub):
@@ -55,6 +59,10 @@ class GrantServiceAsyncStub(GrantServiceStub):
     FindCause: _aio.UnaryUnaryMultiCallable[_direct_pb2.FindCauseRequest, _direct_pb2.FindCauseResponse]  # type: ignore[assignment]
     """Returns the error that a failed call of DirectService would have had on port 8008. A node only
     knows that a sandbox has ended; the control plane knows why, and whether it comes back.
+    """
+    CreateNodeGrant: _aio.UnaryUnaryMultiCallable[_direct_pb2.CreateNodeGrantRequest, _direct_pb2.NodeGrant]  # type: ignore[assignment]
+    """Returns a secret with which an operator can inspect one node on its own port. It allows
+    reflection, gRPC's health checks, and GetResources and GetHealth of NodeService.
     """
 
 class GrantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -76,6 +84,16 @@ class GrantServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_direct_pb2.FindCauseResponse, _abc.Awaitable[_direct_pb2.FindCauseResponse]]:
         """Returns the error that a failed call of DirectService would have had on port 8008. A node only
         knows that a sandbox has ended; the control plane knows why, and whether it comes back.
+        """
+
+    @_abc_1.abstractmethod
+    def CreateNodeGrant(
+        self,
+        request: _direct_pb2.CreateNodeGrantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_direct_pb2.NodeGrant, _abc.Awaitable[_direct_pb2.NodeGrant]]:
+        """Returns a secret with which an operator can inspect one node on its own port. It allows
+        reflection, gRPC's health checks, and GetResources and GetHealth of NodeService.
         """
 
 def add_GrantServiceServicer_to_server(servicer: GrantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
