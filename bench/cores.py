@@ -42,7 +42,8 @@ PERIOD_US: Final = 12_000
 AGENTS: Final = 20
 #: They divide evenly among one to four workers or control nodes.
 CONNECTIONS: Final = 12
-IN_FLIGHT: Final = 600
+#: With many more, the slowest case would count as an overload, and refuse calls.
+IN_FLIGHT: Final = 240
 TIMEOUT_S: Final = 60.0
 CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -180,6 +181,14 @@ def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) 
                 f"without CAP_SYS_ADMIN, root cannot use {path} in another user's private "
                 "directory: run prism-agent as that user, or use another directory"
             )
+
+
+def _take_over(data_dir: Path) -> None:
+    if not (data_dir / "node").exists():
+        raise StartupError(f"--data-dir: {data_dir} is not the data directory of a node")
+    with closing(DataDirectory(data_dir)) as data:
+        data.take_over()
+    click.echo(f"node {data.state.name} runs from {data_dir} now: start prism-agent as usual")
 
 
 def _read_node_id(data_dir: Path) -> str:
@@ -388,6 +397,12 @@ def _read_node_id(data_dir: Path) -> str:
     "root, also remove its images, whose files your user could not delete.",
 )
 @click.option(
+    "--take-over",
+    is_flag=True,
+    help="Record that --data-dir was moved here from a machine that is gone, and exit. The next "
+    "agent continues as that node, as soon as the node is LOST.",
+)
+@click.option(
     "--probe",
     is_flag=True,
     help="Test the runtimes, print one line of JSON for each, and exit with 0 if one works.",
@@ -400,13 +415,18 @@ def _read_node_id(data_dir: Path) -> str:
 @settings.trace_options
 @settings.common_options
 def command(log_level: str, log_format: log.Format, log_file: str | None, **flags: Any) -> int:
-    """Run the agent until it is stopped, or perform --purge or --probe."""
+    """Run the agent until it is stopped, or perform --purge, --take-over or --probe."""
     # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
     should_purge = flags.pop("purge")
     should_probe = flags.pop("probe")
     if should_purge and should_probe:
         raise InvalidArgumentError("--purge: cannot be used with --probe")
+    if flags.pop("take_over"):
+        if should_purge or should_probe:
+            raise InvalidArgumentError("--take-over: cannot be used with --purge or --probe")
+        _take_over(Path(flags["data_dir"]).absolute())
+        return 0
     if not (should_purge or should_probe):
         settings.check_private_paths()
     settings.hide_join_secrets()

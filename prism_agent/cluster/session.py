@@ -283,6 +283,9 @@ class Session:
         register = agent_pb2.Register(
             node_id=self._data.state.node_id,
             incarnation=self._incarnation,
+            home_id=self._data.home.id,
+            takes_over=self._data.home.takes_over,
+            lock_id=self._data.home.lock_id,
             version=__version__,
             images=images.images,
             inventory=images.inventory,
@@ -320,6 +323,7 @@ class Session:
         self._accept_leadership(welcome)
         if state.cluster_id != welcome.cluster_id:
             save_state(self._data, cluster_id=welcome.cluster_id)
+        self._data.home.confirm()
         self._heartbeat_interval_s = max(0.05, welcome.heartbeat_interval.ToNanoseconds() / 1e9)
         self._first_assignments = []
         self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)

@@ -109,6 +109,9 @@ class Agent:
         self.listening = check.address = server.bind()
         self._settings = replace(settings, advertise=_advertised(settings, self.listening))
         try:
+            if settings.control:
+                # Before any sandbox or volume is touched: those of a copy belong to the original.
+                data.home.enter(settings.name, self._settings.advertise)
             metrics_server = MetricsServer(
                 settings.metrics, "--metrics", registry, self._ready, self._watchdog.problem
             )

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from prism_agent.linux.libc import check, libc
+from prism_agent.storage.home import Home
 from prism_contract.errors import StartupError
 from prism_contract.names import generate_id, generate_name
 from prism_daemon_base.files import write_atomically
@@ -22,6 +23,8 @@ _NODE_BYTES: Final = 512
 _RESERVE_BYTES: Final = 2 << 30
 #: On a small disk, the reserve is only this part of its size.
 RESERVE_FRACTION: Final = 0.05
+#: A value of `lease_until_s` that is over on each clock.
+_LEASE_OVER_S: Final = 1.0
 
 
 class NodeState(msgspec.Struct, kw_only=True):
@@ -84,6 +87,7 @@ class DataDirectory:
         self.held_lease = path / "held-lease"
         #: The directory of the volumes that other nodes can use too; None if there is none.
         self.network_volumes: NetworkDirectory | None = None
+        self.home = Home(path)
         self._lock = self._open(path)
         self.state = self._load()
 
@@ -172,6 +176,20 @@ class DataDirectory:
             except OSError as error:
                 raise StartupError(f"--data-dir: {self.path}: {error.strerror}") from None
         return name
+
+    def take_over(self) -> None:
+        """Let the node run from this directory, although the directory was copied or moved.
+
+        Raises:
+            StartupError: The disk has an error.
+        """
+        self.state.lease_until_s = _LEASE_OVER_S  # it was the lease of the other machine
+        try:
+            self.held_lease.unlink(missing_ok=True)
+            self.save(durable=True)
+            self.home.take_over()
+        except OSError as error:
+            raise StartupError(f"--data-dir: {self.path}: {error.strerror}") from None
 
     def close(self) -> None:
         """Release the lock."""

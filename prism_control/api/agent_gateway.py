@@ -287,7 +287,14 @@ def _validate(register: agent_pb2.Register) -> None:
         raise _invalid("register.address", "gRPC cannot reach a host with this name")
     if not register.incarnation:
         raise _invalid("register.incarnation", "is missing")
-    for field in ("incarnation", "version", "network_volumes", "architecture"):
+    for field in (
+        "incarnation",
+        "version",
+        "network_volumes",
+        "architecture",
+        "home_id",
+        "lock_id",
+    ):
         text = getattr(register, field)
         if len(text) > _ID_LENGTH_MAX or not text.isprintable():
             raise _invalid(f"register.{field}", f"use up to {_ID_LENGTH_MAX} printable characters")

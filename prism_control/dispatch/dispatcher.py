@@ -51,6 +51,7 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
+from prism_control.state.nodes import Home, copy_problem
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 from prism_control.state.tokens import TokenTable
@@ -195,7 +196,7 @@ class Dispatcher:
         Raises:
             NotLeaderError: This member does not lead, or lost its leadership.
             WrongStateError: The agent has seen a leader of a higher term, has opened another
-                session, or must register again because its node is LOST.
+                session, may be a copy, or must register again because its node is LOST.
             AlreadyExistsError: Another live node has the same name.
             QueueFullError: The node has sent too much.
             PrismError: A batch of reports was not committed.
@@ -215,6 +216,8 @@ class Dispatcher:
                 f"the agent has seen a leader of term {register.term}, and this leader's term is "
                 f"{context.term}"
             )
+        # First, so that a copy neither uses up the node's rate limit nor postpones its loss.
+        self._refuse_copy(context, register)
         if wait_s := self._pace.wait_s(register.name):
             raise QueueFullError(
                 f"node {register.name} exceeds its rate limit", retry_after_s=wait_s
@@ -271,6 +274,7 @@ class Dispatcher:
         """Commit a registration when it is its turn; return the node's (heartbeat_ms, lease_ms)."""
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)
+        self._refuse_copy(context, register)  # the original may have registered during the wait
         # End the old session now, so that none of its inventory changes is proposed after this
         # complete inventory.
         if (previous := self._sessions.get(register.node_id)) is not None:
@@ -291,6 +295,8 @@ class Dispatcher:
             reports=parse_reports(register.sandboxes),
             inventory=inventory.take_changes()[0],
             log_key=register.log_key[:32],
+            home=Home(register.home_id, register.lock_id),
+            takes_over=register.takes_over,
         )
         async with asyncio.timeout(_REGISTER_TIMEOUT_S):
             result = await context.submit(command, register.ByteSize())
@@ -298,6 +304,21 @@ class Dispatcher:
             raise result.error()
         context.liveness.registration_committed(register.node_id, _monotonic_ms())
         return heartbeat_ms, lease_ms
+
+    def _refuse_copy(self, context: LeaderContext, register: agent_pb2.Register) -> None:
+        """Refuse an agent that may be a copy, before the session of the original is touched."""
+        node = context.machine.node(register.node_id)
+        if node is None:
+            return
+        problem = copy_problem(
+            node,
+            Home(register.home_id, register.lock_id),
+            register.address,
+            takes_over=register.takes_over,
+            has_session=node.id in self._sessions,
+        )
+        if problem is not None:
+            raise WrongStateError(problem)
 
     def _check_leads(self, context: LeaderContext) -> None:
         if self._context is not context:

@@ -26,7 +26,7 @@ from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
-from prism_control.state.nodes import EMPTY_INVENTORY, Inventory, RuntimeRow
+from prism_control.state.nodes import EMPTY_INVENTORY, NO_HOME, Home, Inventory, RuntimeRow
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -260,6 +260,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
         heartbeat_ms: The heartbeat interval that the agent receives.
         reports: All sandboxes that the agent has. A sandbox that it had acknowledged before, but
             does not list here, becomes LOST with reason NODE_FORGOT.
+        takes_over: Whether `home` may replace the home of a LOST node.
     """
 
     node_id: str
@@ -275,6 +276,8 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     reports: tuple[Report, ...] = ()
     inventory: Inventory = EMPTY_INVENTORY
     log_key: bytes = b""
+    home: Home = NO_HOME
+    takes_over: bool = False
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):

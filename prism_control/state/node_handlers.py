@@ -38,7 +38,14 @@ from prism_control.state.model import (
     starts_from_saved_copy,
 )
 from prism_control.state.node_groups import InstanceState
-from prism_control.state.nodes import CERTIFIED_LABEL, IMAGE_LABEL, NodeRow, NodeState, RuntimeRow
+from prism_control.state.nodes import (
+    CERTIFIED_LABEL,
+    IMAGE_LABEL,
+    NodeRow,
+    NodeState,
+    RuntimeRow,
+    copy_problem,
+)
 from prism_control.state.only_copies import OnlyCopies, has_last_log, only_copy_of
 from prism_control.state.report_handlers import apply_registration
 from prism_control.state.results import Applied, NodeOk, RefusalKind, Refused
@@ -66,6 +73,10 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     ):
         return Refused(RefusalKind.WRONG_STATE, locked_out_message(command.name), "name")
     previous = tables.nodes.get(command.node_id)
+    if previous is not None and (
+        text := copy_problem(previous, command.home, command.address, takes_over=command.takes_over)
+    ):
+        return Refused(RefusalKind.WRONG_STATE, text)
     holder = tables.nodes.get(tables.node_names.get(command.name, ""))
     if holder is not None and holder is not previous and holder.state is not NodeState.LOST:
         return Refused(
@@ -115,6 +126,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             drain_ms=max((each.drain_ms for each in earlier_rows), default=0),
             log_key=command.log_key,
             cordoned_by_operator=any(each.cordoned_by_operator for each in earlier_rows),
+            home=command.home,
         )
     )
     if previous is None or _offer(previous) != _offer(node):

@@ -98,6 +98,16 @@ class Inventory(Struct, frozen=True, array_like=True, gc=False):
 EMPTY_INVENTORY: Final = Inventory()
 
 
+class Home(Struct, frozen=True, array_like=True, gc=False):
+    """The data directory of a node; see `home_id` and `lock_id` in prism.agent.v1.Register."""
+
+    id: str = ""
+    lock_id: str = ""
+
+
+NO_HOME: Final = Home()
+
+
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     """One node. `Machine.allocated` returns its allocated resources.
 
@@ -110,6 +120,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
         log_key: The public key with which it signs its logs.
         cordoned_by_operator: Whether `CordonNode` has cordoned it, and not only its node group.
+        home: Tells its data directory from copies.
     """
 
     id: str
@@ -130,6 +141,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     drain_ms: int = 0
     log_key: bytes = b""
     cordoned_by_operator: bool = False
+    home: Home = NO_HOME
 
     @property
     def awaits_uncordon(self) -> bool:
@@ -146,6 +158,39 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         labels = self.labels
         at = bisect_left(self.labels, (key,))
         return labels[at][1] if at < len(labels) and labels[at][0] == key else None
+
+
+def copy_problem(
+    node: NodeRow, home: Home, address: str, *, takes_over: bool, has_session: bool = False
+) -> str | None:
+    """Return why an agent may be a copy of the one that has a node; None if it may register.
+
+    Args:
+        node: The node with the agent's id.
+        home: The agent's data directory.
+        address: The agent's address.
+        takes_over: Whether an operator has moved the node to this agent.
+        has_session: Whether the leader has a session with the node. The state does not know that.
+    """
+    if node.home in (NO_HOME, home):
+        return None
+    if home.id != node.home.id and not takes_over:
+        return (
+            f"node {node.name} runs at {node.address}, and the --data-dir of the agent at "
+            f"{address} is a copy of its data: stop this agent, and delete the directory; or, if "
+            "the other machine is gone, run `prism-agent --take-over` once"
+        )
+    # After a reboot, the leader may still have the old session, but that session is silent.
+    is_alive = has_session and node.state is NodeState.READY
+    is_same_host = address.rpartition(":")[0] == node.address.rpartition(":")[0]
+    is_reboot = home.id == node.home.id and is_same_host and not is_alive
+    if is_reboot or node.state is NodeState.LOST:
+        return None
+    return (
+        f"node {node.name} belongs to the agent at {node.address}, which is {node.state.name}, so "
+        f"the agent at {address} waits: if its --data-dir is a copy, stop it, and delete the "
+        "directory"
+    )
 
 
 def offers(node: NodeRow, capability: Capability) -> bool:

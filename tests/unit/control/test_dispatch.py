@@ -26,6 +26,7 @@ from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
 from prism_control.state.events import RegistryLoginsChanged, VolumeRemoved
 from prism_control.state.model import ObservedState
+from prism_control.state.nodes import Home
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.secrets import PutSecret, RegistryLogin, RemoveSecret, SecretRow
 from prism_control.state.specs import NO_RESOURCES, SecretUse, VolumeMount
@@ -391,3 +392,45 @@ async def test_the_sender_misses_no_change_during_a_write(control: Control, chan
                 await control.dispatcher.serve(register(), read(), write)
         else:
             await control.dispatcher.serve(register(), read(), write)
+
+
+def from_home(lock_id: str, address: str = "10.0.0.1:7117") -> agent_pb2.Register:
+    message = register(incarnation=f"{lock_id} {address}")
+    message.MergeFrom(agent_pb2.Register(home_id="home", lock_id=lock_id, address=address))
+    return message
+
+
+async def test_a_clone_with_equal_hardware_does_not_end_the_session(control: Control) -> None:
+    original = Agent(control, from_home("first"))
+    await original.get("welcome")
+    for address in ("10.0.0.1:7117", "10.0.0.2:7117"):
+        error = await Agent(control, from_home("second", address)).failure()
+        assert "at 10.0.0.1:7117, which is READY" in error.message
+        assert f"the agent at {address} waits" in error.message
+    assert not original.task.done()
+
+    # A new leader has no session yet, and a node that is cut off may still run its sandboxes.
+    control.dispatcher.close()
+    await original.failure()
+    control.open(4)
+    clone = from_home("second", "10.0.0.2:7117")
+    assert "READY" in (await Agent(control, clone).failure()).message
+    control.run(commands.SuspectNode(NODE_ID, from_home("first").incarnation, 0))
+    assert "SUSPECT" in (await Agent(control, clone).failure()).message
+    command = replace(node_of(clone), home=Home("home", "second"))
+    assert control.run(command).reason == "WRONG_STATE"
+
+
+async def test_neither_a_restart_nor_a_reboot_waits_for_the_lease(control: Control) -> None:
+    first = Agent(control, from_home("first"))
+    await first.get("welcome")
+    with_new_address = from_home("first", "10.0.0.2:7117")
+    restarted = Agent(control, with_new_address)
+    await restarted.get("welcome")
+    await first.failure()
+    control.run(commands.SuspectNode(NODE_ID, with_new_address.incarnation, 0))
+    rebooted = Agent(control, from_home("next boot", "10.0.0.2:40000"))
+    await rebooted.get("welcome")
+    await restarted.failure()
+    control.dispatcher.close()
+    await rebooted.failure()

@@ -1026,6 +1026,9 @@ class Register(_message.Message):
     INVENTORY_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     LOG_KEY_FIELD_NUMBER: _builtins.int
+    HOME_ID_FIELD_NUMBER: _builtins.int
+    TAKES_OVER_FIELD_NUMBER: _builtins.int
+    LOCK_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -1054,6 +1057,16 @@ class Register(_message.Message):
     """Architecture of the machine as images name it, such as "amd64"."""
     log_key: _builtins.bytes
     """The Ed25519 public key with which the node signs the segments of its logs."""
+    home_id: _builtins.str
+    """A random id in the data directory, which `prism-agent --take-over` replaces. The leader refuses
+    another id than that of the node's last registration, unless `takes_over` is set.
+    """
+    takes_over: _builtins.bool
+    """Whether an operator has moved the node to this data directory. The node must be LOST."""
+    lock_id: _builtins.str
+    """Identifies the lock of the data directory in this boot of the machine. If it is that of the
+    node's last registration, the earlier process has ended.
+    """
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -1111,10 +1124,13 @@ class Register(_message.Message):
         inventory: Global___Inventory | None = ...,
         architecture: _builtins.str = ...,
         log_key: _builtins.bytes = ...,
+        home_id: _builtins.str = ...,
+        takes_over: _builtins.bool = ...,
+        lock_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "home_id", b"home_id", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "lock_id", b"lock_id", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "takes_over", b"takes_over", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
