@@ -88,6 +88,7 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         advertise=advertise,
         direct_port=flags["direct_port"],
         control=control,
+        started_by=flags["started_by"],
         runtime=flags["runtime"],
         labels=parse_labels(flags["label"], "--label"),
         insecure=flags["insecure"],
@@ -242,6 +243,13 @@ def _read_node_id(data_dir: Path) -> str:
     metavar="A,B,C",
     help="API addresses of control nodes; the default port is 8008.  "
     "[default: those that the node remembers]",
+)
+@click.option(
+    "--started-by",
+    default="",
+    metavar="HOST:PORT",
+    help="prismd sets this to its API address for its own agent, so that `prismctl control-node "
+    "rm` removes this node too.",
 )
 @click.option(
     "--join-token",

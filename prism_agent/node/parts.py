@@ -352,6 +352,7 @@ class AgentParts:
         return agent_pb2.Register(
             name=settings.name,
             address=settings.advertise,
+            control_node=settings.started_by,
             capacity=capacity(settings.capacity, settings.data_dir),
             total=measure_total(settings.data_dir),
             architecture=ARCHITECTURE,

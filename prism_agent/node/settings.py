@@ -68,6 +68,8 @@ class Settings:
     join_token: str = field(default="", repr=False)
     #: File with such a token. It is empty if the cluster does not use TLS.
     join_token_file: Path | None = None
+    #: The API address of the control node that has started this agent; empty if none has.
+    started_by: str = ""
     #: Records the calls of this agent; None means that they are not recorded.
     audit: AuditLog | None = None
 

@@ -124,7 +124,7 @@ class Home:
         self._write()
 
     def confirm(self) -> None:
-        """Record that a leader has accepted this home. On a full disk, the next call tries again."""
+        """Record that a leader has accepted this home. After a failure, the next call retries."""
         before = self._record
         if before.takes_over:
             self._record = replace(before, takes_over=False)

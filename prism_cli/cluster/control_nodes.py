@@ -78,13 +78,25 @@ def add(
 def rm(
     settings: Settings,
     node: Annotated[str, typer.Argument(metavar="NODE", help="Exact name or id.")],
+    force: Annotated[
+        bool,
+        typer.Option("--force", "-f", help="Give up the sandboxes and the data of its agent."),
+    ] = False,
+    keep_node: Annotated[
+        bool, typer.Option("--keep-node", help="Leave the node of its agent in the cluster.")
+    ] = False,
 ) -> None:
     """Remove a control node from the cluster.
 
-    The node may be stopped, and it may be the leader. Afterwards, stop its prismd and delete its
-    data directory.
+    The control node may be stopped, and it may be the leader. If its prismd runs an agent, that
+    node is removed too. If the node has sandboxes or the only copy of anything, the command lists
+    them, and removes nothing. Afterwards, stop the prismd and delete its data directory.
     """
-    request = cluster_pb2.DeleteControlNodeRequest(control_node=node)
+    if force and keep_node:
+        raise typer.BadParameter("--force cannot be used with --keep-node")
+    request = cluster_pb2.DeleteControlNodeRequest(
+        control_node=node, force=force, keep_node=keep_node
+    )
     call(settings, lambda stubs: stubs.cluster.DeleteControlNode, request)
     write_change(settings.format, {"control_node": node}, node)
 

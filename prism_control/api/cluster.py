@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 from prism.region.v1 import region_pb2
@@ -24,12 +24,13 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import AMOUNT_MAX
 from prism_contract.threads import run_in_thread
+from prism_control.api.member_removal import Members, remove_member
 from prism_control.calls import validation
 from prism_control.calls.context import wait_for_writes
 from prism_control.calls.forward import Context, Forwarder, accept_missing, time_left_s
 from prism_control.data.histories.protection import cluster_warnings
 from prism_control.data.records import redundancy
-from prism_control.raft.types import Member, MemberId
+from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
 
 #: For a new member's address without a port: the default port of `prismd --raft`.
@@ -59,19 +60,6 @@ _NO_FINDINGS: Final = cluster_pb2.Finding(
 )
 
 
-class Members(Protocol):
-    """Changes the membership of the cluster. Works only on the leader."""
-
-    async def add(self, raft_address: str) -> Member:
-        """Add the control node that waits at a Raft address."""
-
-    async def remove(self, reference: str) -> None:
-        """Remove a member by id or name."""
-
-    async def transfer(self, reference: str) -> MemberId:
-        """Make a member the leader, by id or name ("": the most up to date); return its id."""
-
-
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """The parts of a control node that ClusterService uses.
@@ -91,6 +79,7 @@ class ClusterView:
         is_region: Returns whether the cluster is a region.
         list_regions: Serves ListRegions, here or on the leader.
         findings: Returns the findings for operators. Works only on the leader.
+        commit: Commits a small command, or raises its refusal. Works only on the leader.
     """
 
     cluster: Callable[[], cluster_pb2.Cluster]
@@ -104,6 +93,7 @@ class ClusterView:
     is_region: Callable[[], bool]
     list_regions: Callable[[region_pb2.ListRegionsRequest, Context], Awaitable[Any]]
     findings: Callable[[], Iterable[cluster_pb2.Finding]]
+    commit: Callable[[Command], Awaitable[object]]
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
@@ -241,14 +231,14 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     async def DeleteControlNode(
         self, request: cluster_pb2.DeleteControlNodeRequest, context: Context
     ) -> cluster_pb2.DeleteControlNodeResponse:
-        """Remove a member."""
+        """Remove a member, and the node of its own agent."""
         validation.check_reference(request.control_node, "control_node")
         return await self._view.forwarder.call(request, context, self._remove, accept_missing)
 
     async def _remove(
         self, request: cluster_pb2.DeleteControlNodeRequest, left_s: float
     ) -> cluster_pb2.DeleteControlNodeResponse:
-        await self._members().remove(request.control_node)
+        await remove_member(request, self._members(), self._view.machine, self._view.commit)
         return cluster_pb2.DeleteControlNodeResponse()
 
     async def TransferLeadership(

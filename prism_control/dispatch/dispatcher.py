@@ -216,6 +216,13 @@ class Dispatcher:
                 f"the agent has seen a leader of term {register.term}, and this leader's term is "
                 f"{context.term}"
             )
+        # Without TLS, no certificate locks out the agent of a removed control node.
+        is_orphan = register.control_node not in ("", *context.control_addresses())
+        if is_orphan and context.machine.node(register.node_id) is None:
+            raise WrongStateError(
+                f"the control node at {register.control_node}, which has started this agent, is not "
+                "a member of the cluster: if it was removed, stop its prismd"
+            )
         # First, so that a copy neither uses up the node's rate limit nor postpones its loss.
         self._refuse_copy(context, register)
         if wait_s := self._pace.wait_s(register.name):

@@ -23,6 +23,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.nodes import (
     CERTIFIED_LABEL,
+    CONTROL_NODE_LABEL,
     EGRESS_LABEL,
     EGRESS_READY,
     IMAGE_LABEL,
@@ -54,6 +55,7 @@ _INTERNAL_LABELS: Final = frozenset(
     {
         EGRESS_LABEL,
         CERTIFIED_LABEL,
+        CONTROL_NODE_LABEL,
         PULLS_IMAGES_LABEL,
         SNAPSHOTS_LABEL,
         PRIVATE_NETWORKS_LABEL,
@@ -357,6 +359,7 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
         | ({PULLS_IMAGES_LABEL: ""} if register.pulls_images else {})
         | ({SNAPSHOTS_LABEL: ""} if register.fetches_snapshots else {})
         | ({PRIVATE_NETWORKS_LABEL: ""} if register.has_private_networks else {})
+        | ({CONTROL_NODE_LABEL: ""} if register.control_node else {})
         | ({OBJECT_STORE_LABEL: store} if store else {})
         | ({NETWORK_VOLUMES_LABEL: register.network_volumes} if register.network_volumes else {})
     )

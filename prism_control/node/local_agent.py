@@ -161,6 +161,7 @@ def _flags(settings: NodeSettings, me: Member) -> list[str]:
     return [
         f"--name={me.name}",
         f"--control={control}",
+        f"--started-by={me.api_address}",
         f"--listen={Address(listen.host, port)}",
         f"--advertise={Address(api.host, port)}",
         f"--metrics={Address(settings.metrics.host, metrics_port)}",

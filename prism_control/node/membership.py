@@ -190,7 +190,7 @@ class Membership:
             NotFoundError: There is no such member.
             WrongStateError: It is the last voter, or the others would not be a majority.
         """
-        member = self._find(reference)
+        member = self.find(reference)
         change = ConfigurationChange(remove=(member.id,))
         await self._run_change(lambda: self._driver.change_members(change))
         logger.info("member %s was removed", member.name)
@@ -205,7 +205,7 @@ class Membership:
             NotFoundError: There is no such member.
             WrongStateError: There is no other voter, or it did not become the leader.
         """
-        successor = self._find(reference) if reference else most_up_to_date_voter(self._driver.core)
+        successor = self.find(reference) if reference else most_up_to_date_voter(self._driver.core)
         if successor is None:
             raise WrongStateError(
                 "control_node: there is no other voter that could become the leader"
@@ -219,7 +219,16 @@ class Membership:
             )
         return successor.id
 
-    def _find(self, reference: str) -> Member:
+    def is_me(self, member: Member) -> bool:
+        """Return whether a member is this control node."""
+        return member.id == self._driver.core.config.id
+
+    def find(self, reference: str) -> Member:
+        """Return a member by id or name.
+
+        Raises:
+            NotFoundError: There is no such member.
+        """
         for member in self._driver.configuration.members:
             if reference in (member.name, f"{member.id:016x}"):
                 return member

@@ -26,7 +26,7 @@ from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
-from prism_control.calls.context import ApiContext
+from prism_control.calls.context import ApiContext, commit
 from prism_control.calls.forward import Forwarder
 from prism_control.data.catalogue_keeper import CatalogueKeeper
 from prism_control.data.histories.indexer import Indexer
@@ -458,6 +458,7 @@ class ControlNode:
             is_region=lambda: bool(self._region()),
             list_regions=regions.ListRegions,
             findings=monitor.findings,
+            commit=lambda command: commit(context, command, 256),
         )
         copies = add_services(
             server=server,

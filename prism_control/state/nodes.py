@@ -58,6 +58,9 @@ PRIVATE_NETWORKS_LABEL: Final = "prism/private-networks"
 #: Node label: the id of the directory with network volumes that the node has.
 NETWORK_VOLUMES_LABEL: Final = "prism/network-volumes"
 
+#: Node label: the control node of the same name has started the agent, and stops it at its own end.
+CONTROL_NODE_LABEL: Final = "prism/of-control-node"
+
 #: Node label: the agent has a certificate with the name of this node, so only an agent with such a
 #: certificate may register under this name. The value is the admission in the certificate.
 CERTIFIED_LABEL: Final = "prism/certified"

@@ -1029,6 +1029,7 @@ class Register(_message.Message):
     HOME_ID_FIELD_NUMBER: _builtins.int
     TAKES_OVER_FIELD_NUMBER: _builtins.int
     LOCK_ID_FIELD_NUMBER: _builtins.int
+    CONTROL_NODE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -1067,6 +1068,8 @@ class Register(_message.Message):
     """Identifies the lock of the data directory in this boot of the machine. If it is that of the
     node's last registration, the earlier process has ended.
     """
+    control_node: _builtins.str
+    """API address of the control node whose prismd has started this agent; empty if none has."""
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -1127,10 +1130,11 @@ class Register(_message.Message):
         home_id: _builtins.str = ...,
         takes_over: _builtins.bool = ...,
         lock_id: _builtins.str = ...,
+        control_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "home_id", b"home_id", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "lock_id", b"lock_id", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "takes_over", b"takes_over", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "control_node", b"control_node", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "home_id", b"home_id", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "lock_id", b"lock_id", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "takes_over", b"takes_over", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

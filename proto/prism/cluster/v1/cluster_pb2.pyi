@@ -434,16 +434,24 @@ class DeleteControlNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTROL_NODE_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    KEEP_NODE_FIELD_NUMBER: _builtins.int
     control_node: _builtins.str
     """Id or name of the control node."""
+    force: _builtins.bool
+    """Remove the node of its agent even if it has sandboxes or data. The sandboxes are LOST."""
+    keep_node: _builtins.bool
+    """Do not remove the node of its agent."""
     def __init__(
         self,
         *,
         control_node: _builtins.str = ...,
+        force: _builtins.bool = ...,
+        keep_node: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["control_node", b"control_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["control_node", b"control_node", "force", b"force", "keep_node", b"keep_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,7 +92,9 @@ class ClusterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteControlNode(self, request, context):
-        """Removes a control node, which can be the leader itself. Returns when the change is committed.
+        """Removes a control node, which can be the leader itself, and the node of the agent that its prismd
+        has started. Fails with FAILED_PRECONDITION if that node has sandboxes, or the only copy of
+        anything. Returns when the change is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

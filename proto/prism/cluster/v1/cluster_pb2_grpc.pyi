@@ -52,7 +52,10 @@ class ClusterServiceStub:
     control node is first a learner; it becomes a voter automatically when it has received the log.
     """
     DeleteControlNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DeleteControlNodeRequest, _cluster_pb2.DeleteControlNodeResponse]
-    """Removes a control node, which can be the leader itself. Returns when the change is committed."""
+    """Removes a control node, which can be the leader itself, and the node of the agent that its prismd
+    has started. Fails with FAILED_PRECONDITION if that node has sandboxes, or the only copy of
+    anything. Returns when the change is committed.
+    """
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeadershipRequest, _cluster_pb2.TransferLeadershipResponse]
     """Transfers the leadership to another voter."""
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]
@@ -82,7 +85,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     control node is first a learner; it becomes a voter automatically when it has received the log.
     """
     DeleteControlNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DeleteControlNodeRequest, _cluster_pb2.DeleteControlNodeResponse]  # type: ignore[assignment]
-    """Removes a control node, which can be the leader itself. Returns when the change is committed."""
+    """Removes a control node, which can be the leader itself, and the node of the agent that its prismd
+    has started. Fails with FAILED_PRECONDITION if that node has sandboxes, or the only copy of
+    anything. Returns when the change is committed.
+    """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeadershipRequest, _cluster_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Transfers the leadership to another voter."""
     Backup: _aio.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]  # type: ignore[assignment]
@@ -139,7 +145,10 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.DeleteControlNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.DeleteControlNodeResponse, _abc.Awaitable[_cluster_pb2.DeleteControlNodeResponse]]:
-        """Removes a control node, which can be the leader itself. Returns when the change is committed."""
+        """Removes a control node, which can be the leader itself, and the node of the agent that its prismd
+        has started. Fails with FAILED_PRECONDITION if that node has sandboxes, or the only copy of
+        anything. Returns when the change is committed.
+        """
 
     @_abc_1.abstractmethod
     def TransferLeadership(
