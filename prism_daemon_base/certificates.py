@@ -16,8 +16,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER: Final = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT: Final = ExtendedKeyUsageOID.CLIENT_AUTH
-#: Certificates are backdated by this time, for machines whose clocks are slow.
-CLOCK_SKEW: Final = timedelta(hours=1)
+#: The certificates of a cluster are backdated by this time, so no clock is too slow for them, and
+#: none that has signed them was too fast (docs/adr/0272).
+CLOCK_SKEW: Final = timedelta(days=100 * 365)
+#: No certificate begins earlier. A machine without a clock starts at this time.
+_EARLIEST: Final = datetime(1970, 1, 1, tzinfo=UTC)
 #: A daemon renews its certificate when it expires within this time.
 RENEW_S: Final = 30 * 86_400.0
 
@@ -215,7 +218,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - validity.before)
+        .not_valid_before(max(now - validity.before, _EARLIEST))
         .not_valid_after(now + validity.after)
         .add_extension(constraints, critical=True)
         .add_extension(usage, critical=True)

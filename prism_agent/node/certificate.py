@@ -84,6 +84,8 @@ class AgentCertificate:
                     f"{error.message}; to get a new one, add the PRISM_JOIN_TOKEN that `prismctl "
                     "invite agent` prints"
                 ) from None
+            if has_joined:
+                logger.warning("asking for a new certificate: %s", error.message)
         if token is not None and not self._matches_token(token):
             await self._join(token)
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -25,6 +26,8 @@ _RESERVE_BYTES: Final = 2 << 30
 RESERVE_FRACTION: Final = 0.05
 #: A value of `lease_until_s` that is over on each clock.
 _LEASE_OVER_S: Final = 1.0
+#: Twice the longest lease. A stored lease that ends later was written under a fast clock.
+_LEASE_LEFT_MAX_S: Final = 120.0
 
 
 class NodeState(msgspec.Struct, kw_only=True):
@@ -123,9 +126,13 @@ class DataDirectory:
             raise StartupError(
                 f"--data-dir: {file} has version {state.version}; this release only reads {VERSION}"
             )
+        latest_s = time.time() + _LEASE_LEFT_MAX_S
+        if state.lease_until_s > latest_s:
+            state.lease_until_s = _LEASE_OVER_S
         with contextlib.suppress(msgspec.MsgspecError, OSError):
             held_until_s = msgspec.json.decode(self.held_lease.read_bytes(), type=float)
-            state.lease_until_s = max(state.lease_until_s, held_until_s)
+            if held_until_s <= latest_s:
+                state.lease_until_s = max(state.lease_until_s, held_until_s)
         return state
 
     def save(self, durable: bool) -> None:

@@ -30,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 #: Minimum time between two checks whether the certificate files have changed.
 _CHECK_INTERVAL_S: Final = 1.0
+#: OpenSSL's codes for a certificate that is not yet valid, and for one that has expired.
+_TIME_ERRORS: Final = (9, 10)
 
 
 class PeerRole(enum.Enum):
@@ -346,6 +348,13 @@ def _check(
     try:
         return _handshake(server, client, role.certified_name)
     except ssl.SSLCertVerificationError as error:
+        if error.verify_code in _TIME_ERRORS:
+            now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time()))
+            raise StartupError(
+                f"{files.certificate} or its authority: {error.verify_message.rstrip('.')}, and "
+                f"the clock of this machine says {now}: correct the clock if it is wrong, or else "
+                "replace the certificate"
+            ) from None
         raise StartupError(
             f"--tls-cert: other processes would refuse {files.certificate}: "
             f"{error.verify_message.rstrip('.')}; it must be signed by --tls-ca and valid for "

@@ -40,6 +40,8 @@ _WATCH_PAUSE_S: Final = 1.0
 #: How long a watch waits for the leader, which answers in milliseconds. Without its answer, the
 #: watch still shows what this member knows.
 _LEADER_TIMEOUT_S: Final = 1.0
+#: The status warns if the time of the cluster is further ahead of this member's clock.
+_AHEAD_S_MAX: Final = 60.0
 #: The leader is asked with the token and the deadline of one watch. These errors end only that
 #: watch: otherwise one project could make all others see a cluster without a leader.
 #: They are compared by reason, because an error from the leader is a RemoteError. NotLeaderError
@@ -136,8 +138,14 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 
     def _status(self) -> cluster_pb2.Cluster:
         status = self._view.cluster()
+        now_ms = time.time_ns() // 1_000_000
+        if (ahead_s := (self._view.machine().now_ms - now_ms) / 1000) > _AHEAD_S_MAX:
+            status.warnings.append(
+                f"the time of the cluster is {validation.format_time(ahead_s)} ahead of the clock "
+                "of this control node: correct the clock if it is slow; if a clock was fast, times "
+                "to live last longer until the real time has caught up"
+            )
         if status.leader_id:  # only a leader keeps the lag up to date
-            now_ms = time.time_ns() // 1_000_000
             status.warnings.extend(cluster_warnings(self._view.machine(), now_ms))
         return status
 

@@ -83,14 +83,14 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                     "--tls-cert, --tls-key and --tls-ca, and it needs no join token"
                 )
             secret = tokens.create_token()
-            expire_ms = time.time_ns() // 1_000_000 + ttl_ms
+            expire_ms = _wall_ms() + ttl_ms
             token = JoinToken(
                 tokens.digest(secret),
                 request.for_control_nodes,
                 expire_ms,
                 authority=tls.fingerprint(),
             )
-            await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+            await commit(self._api, PutJoinToken(token, _wall_ms()), _COMMAND_BYTES)
             return pb.CreateJoinTokenResponse(
                 secret=with_fingerprint(secret, tls.fingerprint()), expire_time=timestamp(expire_ms)
             )
@@ -126,7 +126,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
             signer = self._signer()
             admission = admission_of(request.request)
             row = Admission(request.name, admission, digest, tls.fingerprint())
-            await commit(self._api, AdmitAgent(row), _COMMAND_BYTES)
+            await commit(self._api, AdmitAgent(row, _wall_ms()), _COMMAND_BYTES)
             return pb.JoinAgentResponse(
                 certificate=signer.sign(request.request, [request.name], admission),
                 authorities=signer.trusted,
@@ -151,9 +151,9 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         """Permit the control node at an address to fetch the authority, and wait until it has."""
         if self._authority is None or not self._authority.is_own:
             return
-        expire_ms = time.time_ns() // 1_000_000 + int(_AUTHORITY_TIMEOUT_S * 1000)
+        expire_ms = _wall_ms() + int(_AUTHORITY_TIMEOUT_S * 1000)
         token = JoinToken(secrets.token_bytes(32), True, expire_ms, address=raft_address)
-        await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+        await commit(self._api, PutJoinToken(token, _wall_ms()), _COMMAND_BYTES)
         try:
             async with asyncio.timeout(_AUTHORITY_TIMEOUT_S):
                 await _wait_for_authority(raft_address)
@@ -188,7 +188,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                 token = JoinToken(
                     request.agent_digest, member=request.control_node, authority=tls.fingerprint()
                 )
-                await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+                await commit(self._api, PutJoinToken(token, _wall_ms()), _COMMAND_BYTES)
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, store)
@@ -212,3 +212,7 @@ async def _wait_for_authority(address: str) -> None:
             f"raft_address: no control node answers at {address} ({error}); start it first: "
             "prismd --join=… --name=…"
         ) from None
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -220,8 +220,8 @@ class Dispatcher:
         is_orphan = register.control_node not in ("", *context.control_addresses())
         if is_orphan and context.machine.node(register.node_id) is None:
             raise WrongStateError(
-                f"the control node at {register.control_node}, which has started this agent, is not "
-                "a member of the cluster: if it was removed, stop its prismd"
+                f"the control node at {register.control_node}, which has started this agent, is "
+                "not a member: if it was removed from this cluster, stop its prismd"
             )
         # First, so that a copy neither uses up the node's rate limit nor postpones its loss.
         self._refuse_copy(context, register)

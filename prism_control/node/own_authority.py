@@ -22,12 +22,14 @@ from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: All tokens contain the fingerprint of the authority, so it must outlive the cluster.
-_AUTHORITY_DAYS: Final = 30 * 365
+#: All tokens contain the fingerprint of the authority, so it must outlive the cluster, also if
+#: the clock says 1970 when it is made.
+_AUTHORITY_DAYS: Final = 150 * 365
 #: First line of the CA file if the CA came from a running cluster.
 _FINAL_MARKER: Final = b"# of a cluster\n"
-#: How often to check whether this control node's certificate must be replaced.
-_RENEWAL_CHECK_INTERVAL_S: Final = 3600.0
+#: How often to check whether this control node's certificate must be replaced. It can expire at
+#: once when a slow clock is set.
+_RENEWAL_CHECK_INTERVAL_S: Final = 5.0
 
 
 class OwnAuthority:
@@ -64,6 +66,8 @@ class OwnAuthority:
         except (OSError, ValueError, TypeError) as error:
             raise StartupError(f"--data-dir: {self.file}: {error}") from None
         self._identity = tls.set_identity(PeerRole.CONTROL, self._files)
+        #: Why the last renewal has failed, to log that only once.
+        self._renewal_error: str | None = None
 
     @property
     def is_final(self) -> bool:
@@ -100,8 +104,11 @@ class OwnAuthority:
         try:
             self._issue()
         except (OSError, ValueError) as error:
-            logger.warning("the certificate expires soon, and cannot be renewed: %s", error)
+            if str(error) != self._renewal_error:
+                logger.warning("the certificate expires soon, and cannot be renewed: %s", error)
+            self._renewal_error = str(error)
         else:
+            self._renewal_error = None
             self._identity.reload()
 
     def _issue(self) -> None:

@@ -75,9 +75,15 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
 
 
 class PutJoinToken(Struct, frozen=True, array_like=True, gc=False, tag=70):
-    """Adds a join token, replacing the same member's token. Result: Applied, or Refused."""
+    """Adds a join token, replacing the same member's token. Result: Applied, or Refused.
+
+    Attributes:
+        wall_ms: The leader's clock, by which join tokens expire; 0 means the time of the cluster.
+            That time stays ahead after a clock has been too fast.
+    """
 
     token: JoinToken
+    wall_ms: int = 0
 
 
 class RemoveJoinTokens(Struct, frozen=True, array_like=True, gc=False, tag=71):
@@ -87,9 +93,14 @@ class RemoveJoinTokens(Struct, frozen=True, array_like=True, gc=False, tag=71):
 
 
 class AdmitAgent(Struct, frozen=True, array_like=True, gc=False, tag=72):
-    """Admits an agent with a join token and reserves its node name. Result: Applied, or Refused."""
+    """Admits an agent with a join token and reserves its node name. Result: Applied, or Refused.
+
+    Attributes:
+        wall_ms: As in `PutJoinToken`.
+    """
 
     admission: Admission
+    wall_ms: int = 0
 
 
 class JoinTable:
@@ -149,7 +160,9 @@ class JoinTable:
         if new.digest in self.tokens:
             return Applied()
         for old in list(self.tokens.values()):
-            if old.is_expired(now_ms) or (new.member and old.member == new.member):
+            if old.is_expired(command.wall_ms or now_ms) or (
+                new.member and old.member == new.member
+            ):
                 del self.tokens[old.digest]
         if len(self.tokens) >= JOIN_TOKENS_MAX and not new.member:
             text = f"there are already {JOIN_TOKENS_MAX} join tokens: run `prismctl invite revoke`"
@@ -178,7 +191,7 @@ class JoinTable:
             is_lost: That node is LOST.
         """
         new = command.admission
-        token = self.find(new.token, new.authority, now_ms, is_for_control=False)
+        token = self.find(new.token, new.authority, command.wall_ms or now_ms, is_for_control=False)
         if token is None or token.used_by not in ("", new.id):
             text = "the join token is not valid any more: get another one with `prismctl invite`"
             return Refused(RefusalKind.WRONG_STATE, text, "token")

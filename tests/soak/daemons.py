@@ -60,7 +60,6 @@ def prepare_control_node() -> None:
     _replace("prism_control.state.logs", OPEN_MS=500 * int(os.environ[HOUR]))
     _replace("prism_control.state.requests", REQUEST_KEPT_MS=_REQUESTS_MS)
     _replace("prism_control.state.tables", TOMBSTONE_KEPT_MS=_REQUESTS_MS)
-    _replace("prism_control.node.own_authority", _RENEWAL_CHECK_INTERVAL_S=5)
     _replace("prism_control.data.histories.steps", _STEP_SNAPSHOT_TTL_MS=60_000)
     _shrink_control_caches()
 

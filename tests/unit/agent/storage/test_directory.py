@@ -1,5 +1,6 @@
 """What a node remembers in its data directory."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -41,3 +42,14 @@ def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> Non
 def test_other_users_cannot_enter_the_data_directory(tmp_path: Path) -> None:
     DataDirectory(tmp_path / "data").close()
     assert (tmp_path / "data").stat().st_mode & 0o077 == 0
+
+
+def test_a_lease_that_was_stored_under_a_fast_clock_is_over(tmp_path: Path) -> None:
+    data = DataDirectory(tmp_path)
+    data.state.lease_until_s = time.time() + 7200
+    data.held_lease.write_text(str(data.state.lease_until_s))
+    data.save(durable=False)
+    data.close()
+    data = DataDirectory(tmp_path)
+    data.close()
+    assert data.state.lease_is_over(time.time())
