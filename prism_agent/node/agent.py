@@ -111,7 +111,7 @@ class Agent:
         try:
             if settings.control:
                 # Before any sandbox or volume is touched: those of a copy belong to the original.
-                data.home.enter(settings.name, self._settings.advertise)
+                data.home.enter(self._settings.advertise)
             metrics_server = MetricsServer(
                 settings.metrics, "--metrics", registry, self._ready, self._watchdog.problem
             )

@@ -78,11 +78,10 @@ class Home:
         """Whether an operator has moved the node here, and no leader has accepted that yet."""
         return self._record.takes_over
 
-    def enter(self, name: str, address: str) -> None:
+    def enter(self, address: str) -> None:
         """Check that the directory is not a copy, and record where it is now.
 
         Args:
-            name: The name of the node.
             address: The address of the agent's API.
 
         Raises:
@@ -93,7 +92,7 @@ class Home:
             record = self._read()
             if record.place is not None and not place.continues(record.place):
                 raise StartupError(
-                    f"--data-dir: {self._directory} is a copy of the data of node {name} at "
+                    f"--data-dir: {self._directory} is a copy of the data of the node at "
                     f"{record.place.address}, and a node must not run twice. To add this machine "
                     f"({address}) as a new node, delete the directory, and use `prismctl invite "
                     "agent`. If the old machine is gone and this is its disk, run `prism-agent "

@@ -14,7 +14,7 @@ def enter(path: Path, boot: str, hardware: set[str], address: str = "10.0.0.1:71
     with pytest.MonkeyPatch.context() as patch, closing(DataDirectory(path)) as data:
         patch.setattr(home, "boot_id", lambda: boot)
         patch.setattr(home, "hardware_ids", lambda: frozenset(hardware))
-        data.home.enter("worker", address)
+        data.home.enter(address)
         return data.home
 
 
@@ -29,7 +29,7 @@ def test_a_reboot_keeps_the_home(tmp_path: Path, hardware: set[str]) -> None:
 def test_another_machine_needs_a_take_over_also_with_the_same_address(tmp_path: Path) -> None:
     before = enter(tmp_path, "first", {"uuid"})
     for _ in range(2):
-        with pytest.raises(StartupError, match="is a copy of the data of node worker"):
+        with pytest.raises(StartupError, match="is a copy of the data of the node at 10"):
             enter(tmp_path, "second", {"other"})
     with closing(DataDirectory(tmp_path)) as data:
         data.take_over()
