@@ -12,18 +12,25 @@ groups:
           runbook: docs/operations/alerts.md#prismnoleader
 
       - alert: PrismQuorumAtRisk
-        # The leader's view: it knows all other control nodes, and half of them or more are silent.
+        # The leader's view: voters are missing, and the rest is no more than a majority.
         expr: |
-          (
-            count by (instance) (prism_raft_peer_last_contact_seconds > 10)
-              >= floor(count by (instance) (prism_raft_peer_last_contact_seconds) / 2)
-          )
+          prism_raft_voters - prism_raft_reachable_voters > 0
+          and prism_raft_reachable_voters <= floor(prism_raft_voters / 2) + 1
           and on (instance) prism_raft_is_leader == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} control nodes do not answer. If one more fails, all changes stop."
+          summary: "{{ $value }} control nodes acknowledge no entries. If one more fails, all changes stop."
           runbook: docs/operations/alerts.md#prismquorumatrisk
+
+      - alert: PrismControlNodeUnreachable
+        # Without the label `cause`, which can change during one outage.
+        expr: max by (instance, peer) (prism_raft_peer_error) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Control node {{ $labels.instance }} cannot work with {{ $labels.peer }}."
+          runbook: docs/operations/alerts.md#prismcontrolnodeunreachable
 
       - alert: PrismDaemonDown
         expr: up{job=~"prism.*"} == 0

@@ -8,11 +8,10 @@ tests:
       - {series: 'up{job="prismd", instance="n1"}', values: '1x240'}
       - {series: 'prism_raft_is_leader{instance="n1"}', values: '1x240'}
       - {series: 'prism_raft_is_leader{instance="n2"}', values: '0x240'}
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n1", peer="n2"}', values: '0.1x240'}
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n1", peer="n3"}', values: '0.1x240'}
-      # Followers send each other no messages.
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n2", peer="n1"}', values: '0.1x240'}
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n2", peer="n3"}', values: '0+15x240'}
+      - {series: 'prism_raft_voters{instance="n1"}', values: '3x240'}
+      # A control node restarts.
+      - {series: 'prism_raft_reachable_voters{instance="n1"}', values: '3x99 2x1 3x138'}
+      - {series: 'prism_raft_peer_error{instance="n1", peer="n3", cause="refused"}', values: '0x99 1x1 0x138'}
       - {series: 'prism_raft_fsync_seconds_bucket{instance="n1", le="0.01"}', values: '0+100x240'}
       - {series: 'prism_raft_fsync_seconds_bucket{instance="n1", le="+Inf"}', values: '0+100x240'}
       - {series: 'prism_agent_disk_sync_seconds{instance="w1"}', values: '3x10 0.01x230'}
@@ -50,8 +49,10 @@ tests:
     input_series:
       - {series: 'up{job="prism-agent", instance="w1"}', values: '0x240'}
       - {series: 'prism_raft_is_leader{instance="n1"}', values: '1x240'}
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n1", peer="n2"}', values: '0.1x240'}
-      - {series: 'prism_raft_peer_last_contact_seconds{instance="n1", peer="n3"}', values: '0+15x240'}
+      - {series: 'prism_raft_voters{instance="n1"}', values: '3x240'}
+      - {series: 'prism_raft_reachable_voters{instance="n1"}', values: '2x240'}
+      - {series: 'prism_raft_peer_error{instance="n1", peer="n3", cause="timeout"}', values: '1x150 0x89'}
+      - {series: 'prism_raft_peer_error{instance="n1", peer="n3", cause="no_route"}', values: '0x150 1x89'}
       - {series: 'prism_raft_fsync_seconds_bucket{instance="n1", le="0.1"}', values: '0x240'}
       - {series: 'prism_raft_fsync_seconds_bucket{instance="n1", le="0.25"}', values: '0+100x240'}
       - {series: 'prism_raft_fsync_seconds_bucket{instance="n1", le="+Inf"}', values: '0+100x240'}
@@ -94,8 +95,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
             exp_annotations:
-              summary: 1 control nodes do not answer. If one more fails, all changes stop.
+              summary: 1 control nodes acknowledge no entries. If one more fails, all changes stop.
               runbook: docs/operations/alerts.md#prismquorumatrisk
+      - eval_time: 40m
+        alertname: PrismControlNodeUnreachable
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, peer: n3}
+            exp_annotations:
+              summary: Control node n1 cannot work with n3.
+              runbook: docs/operations/alerts.md#prismcontrolnodeunreachable
       - eval_time: 40m
         alertname: PrismDaemonDown
         exp_alerts:

@@ -7,7 +7,7 @@ import typer
 from prism.cluster.v1 import cluster_pb2
 
 from prism_cli.calls import call
-from prism_cli.cluster.views import CONTROL_NODE_COLUMNS, CONTROL_NODE_FACTS
+from prism_cli.cluster.views import CONTROL_NODE_COLUMNS, CONTROL_NODE_FACTS, ERROR_COLUMN
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
@@ -31,16 +31,19 @@ from prism_client.sync.client import Client
     ],
 )
 def ls(settings: Settings, watch: Watch = False, every: Every = None) -> None:
-    """List the control nodes, as seen by the control node that answers.
+    """List the control nodes, and why some are unreachable.
 
-    This also works if the cluster has no leader.
+    A control node is reachable if it acknowledges the entries of the leader. This also works if the
+    cluster has no leader: then it shows the connections of the control node that answers.
     """
     name = attrgetter("name")
+    with_errors = (*CONTROL_NODE_COLUMNS, ERROR_COLUMN)
     if watch:
-        rounds = repeat(settings, _read_nodes, every)
-        write_live_tables(settings.format, rounds, CONTROL_NODE_COLUMNS, name)
-    else:
-        write_list(settings.format, _list_nodes(settings), CONTROL_NODE_COLUMNS, name)
+        write_live_tables(settings.format, repeat(settings, _read_nodes, every), with_errors, name)
+        return
+    nodes = _list_nodes(settings)
+    columns = with_errors if any(node.error for node in nodes) else CONTROL_NODE_COLUMNS
+    write_list(settings.format, nodes, columns, name)
 
 
 @command(

@@ -29,11 +29,14 @@ CONTROL_NODE_COLUMNS: Final = (
     Column("API", lambda node: node.api_address, is_minor=True),
     Column("ID", lambda node: node.id, is_minor=True),
 )
+#: This column is shown only if a control node has an error.
+ERROR_COLUMN: Final = Column("ERROR", lambda node: node.error)
 CONTROL_NODE_FACTS: Final = (
     Column("Name", lambda node: node.name),
     Column("Id", lambda node: node.id),
     Column("Role", role_of),
     Column("Reachable", _reachable),
+    Column("Error", lambda node: node.error or "none"),
     Column("Last heard", lambda node: format_time(node.last_contact_time)),
     Column("On its disk", lambda node: _match(node)),
     Column("Raft address", lambda node: node.raft_address),

@@ -15,6 +15,7 @@ from prism_control.raft.types import Role
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeState
+from prism_control.transport.errors import Cause
 
 #: Maximum projects with their own metrics. Each has up to 24 series.
 PROJECTS_MAX: Final = 500
@@ -35,6 +36,7 @@ class Gauges:
         """Yield all gauges."""
         machine = self._replica.machine
         yield from self._raft()
+        yield from self._peers()
         yield from self._queues()
         yield from _sandboxes_and_nodes(machine)
         yield from _projects(machine)
@@ -73,6 +75,25 @@ class Gauges:
                 if key != core.config.id
             },
         )
+
+    def _peers(self) -> Iterator[Metric]:
+        voters, reachable = self._status.count_voters()
+        yield GaugeMetricFamily("prism_raft_voters", "Control nodes that vote.", voters)
+        yield GaugeMetricFamily(
+            "prism_raft_reachable_voters", "Voters that count for a majority now.", reachable
+        )
+        family = GaugeMetricFamily(
+            "prism_raft_peer_error",
+            "1 if this node cannot work with a peer, and this is the cause of the last error.",
+            labels=["peer", "cause"],
+        )
+        errors = self._status.health.own_errors()
+        for peer in self._driver.configuration.members:
+            if peer.id != self._driver.core.config.id:
+                error = errors.get(peer.id)
+                for cause in Cause:
+                    family.add_metric([peer.name, cause], bool(error and error.cause is cause))
+        yield family
 
     def _queues(self) -> Iterator[Metric]:
         queues = self._batcher.queues()

@@ -19,6 +19,7 @@ from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
 from prism_control.node.leader import LeaderDuties
 from prism_control.node.membership import Membership
+from prism_control.node.peer_health import PeerHealth
 from prism_control.node.status import NodeStatus
 from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
@@ -114,11 +115,13 @@ class ClusterMember:
         )
         driver.on_configuration = self._update_members
         self.membership = Membership(driver, peers, replica, identity.cluster_id)
+        self._health = PeerHealth(me, driver, self._transport)
         self.status = NodeStatus(
             me=me,
             cluster_id=identity.cluster_id,
             driver=driver,
             transport=self._transport,
+            health=self._health,
             replica=replica,
             has_free_space=has_free_space,
             cipher=cipher,
@@ -156,6 +159,7 @@ class ClusterMember:
             snapshots=self._snapshots,
             given_up=frozenset(self._identity.given_up),
             record_secrets_keys=self._cipher.record_keys,
+            record_errors=self._transport.record_errors,
         )
 
     async def run(self) -> None:
@@ -167,6 +171,7 @@ class ClusterMember:
         async with self._tasks as tasks:
             tasks.create_task(self.driver.run(self._transport))
             tasks.create_task(self._transport.run(self.driver.configuration))
+            tasks.create_task(self._health.run())
             tasks.create_task(self.leader_duties.run())
             tasks.create_task(self.membership.update_addresses(self._me))
 

@@ -12,12 +12,12 @@ from prism_contract import __version__
 from prism_control.driver.driver import Driver
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.node.peer_health import PeerHealth
 from prism_control.raft.types import NO_MEMBER, Member, MemberId, Role
 from prism_control.state.model import SandboxState
 from prism_control.transport.peers import Transport
 
-#: A peer without contact for the longest election timeout counts as unreachable.
-_UNREACHABLE_S: Final = 2.0
+_SEE_CAUSES: Final = "see docs/operations/troubleshooting.md#a-control-node-is-unreachable"
 _ROLES: Final = {
     Role.FOLLOWER: cluster_pb2.CONTROL_NODE_ROLE_FOLLOWER,
     Role.PRE_CANDIDATE: cluster_pb2.CONTROL_NODE_ROLE_CANDIDATE,
@@ -34,6 +34,7 @@ class NodeStatus:
         cluster_id: Id of this cluster.
         driver: The Raft driver.
         transport: The connections to the other members.
+        health: Knows which members are reachable.
         replica: The replicated state.
         has_free_space: Whether the disk has space for more commands.
         cipher: Knows which members can decrypt secrets.
@@ -45,6 +46,7 @@ class NodeStatus:
         cluster_id: str,
         driver: Driver,
         transport: Transport,
+        health: PeerHealth,
         replica: Replica,
         has_free_space: Callable[[], bool],
         cipher: SecretCipher,
@@ -54,6 +56,7 @@ class NodeStatus:
         self._cluster_id = cluster_id
         self._driver = driver
         self._transport = transport
+        self.health = health
         self._replica = replica
         self._has_free_space = has_free_space
         self._started = time.monotonic()
@@ -115,15 +118,21 @@ class NodeStatus:
         if not ready:
             warnings.append(text)
         unreachable = self._unreachable()
+        errors = self.health.errors()
         if unreachable and ready:
-            voters = set(self._driver.configuration.voters)
-            reachable = voters - {member.id for member in unreachable}
-            spare = len(reachable) - (len(voters) // 2 + 1)
+            voters, reachable = self.count_voters()
+            spare = reachable - (voters // 2 + 1)
             names = ", ".join(member.name for member in unreachable)
             warnings.append(
                 f"unreachable: {names}; {max(spare, 0)} more control nodes can fail before writes "
-                "stop: check the log of each one, and start it again"
+                f"stop: first check the network, then whether they run; {_SEE_CAUSES}"
             )
+        elif ready and any(map(self._driver.configuration.is_voter, errors)):
+            warnings.append(
+                "some control nodes cannot reach each other: if the leader fails, the others may "
+                f"not elect a new one; {_SEE_CAUSES}"
+            )
+        warnings += (text for texts in errors.values() for text in texts)
         if disagreement := self._cipher.describe_key_mismatch():
             warnings.append(disagreement)
         if self._driver.is_ready_leader and (unreadable := self._cipher.explain_unreadable()):
@@ -131,9 +140,12 @@ class NodeStatus:
                 f"{unreadable}; the log of the leader names them; if the key is lost, store them "
                 "again: see `If the key is lost` in docs/operations/keys.md"
             )
-        for address, refusal in self._transport.refusals().items():
-            warnings.append(f"the control node at {address} refuses this control node: {refusal}")
         return warnings
+
+    def count_voters(self) -> tuple[int, int]:
+        """Return the number of voters, and how many of them are reachable."""
+        voters = set(self._driver.configuration.voters)
+        return len(voters), len(voters - self.health.unreachable().keys())
 
     def _no_leader_reason(self) -> str:
         configuration = self._driver.configuration
@@ -144,31 +156,23 @@ class NodeStatus:
         if voters - len(unreachable) > voters // 2:
             return "no leader: an election is in progress; writes wait until it ends"
         names = ", ".join(member.name for member in unreachable)
-        # The list starts with the latest contact. The majority was lost when the contact at this
-        # index ended: since then, too few voters are left.
-        contacts = sorted((self.last_contact(member.id) for member in unreachable), reverse=True)
+        # The list starts with the latest failure. The majority was lost with the failure at this
+        # index: since then, too few voters are left.
+        now_s = time.monotonic()
+        failures_s = (self._transport.broken_since_s(it.id) or now_s for it in unreachable)
         reachable = voters - len(unreachable)
-        silent_s = time.monotonic() - contacts[voters // 2 - reachable]
+        silent_s = now_s - sorted(failures_s, reverse=True)[voters // 2 - reachable]
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - silent_s))
         return (
             f"{len(unreachable)} of {voters} voters unreachable since {since}, {silent_s:.0f} s "
             f"({names}): without a majority, writes and consistent reads are refused, while "
-            "running sandboxes continue; start these control nodes again, or if they are lost, see "
-            "`prismd recover --help`"
+            "running sandboxes continue; first check the network, because the others may have a "
+            f"leader, then start those that do not run; {_SEE_CAUSES}"
         )
 
     def _unreachable(self) -> list[Member]:
-        return [
-            member
-            for member in self._driver.configuration.members
-            if member.id != self._me.id and not self._is_reachable(member.id)
-        ]
-
-    def _is_reachable(self, member_id: MemberId) -> bool:
-        # Followers send each other no messages, so between them a connection is enough.
-        if not self._driver.is_ready_leader and self._transport.is_connected(member_id):
-            return True
-        return time.monotonic() - self.last_contact(member_id) < _UNREACHABLE_S
+        unreachable = self.health.unreachable()
+        return [it for it in self._driver.configuration.members if it.id in unreachable]
 
     def last_contact(self, member_id: MemberId) -> float:
         """Return the monotonic time of the last contact, or of the start if there was none."""
@@ -180,6 +184,8 @@ class NodeStatus:
         """Return all members, sorted by name."""
         soft = self._driver.soft_state
         matches = self.matches()
+        unreachable = self.health.unreachable()
+        errors = self.health.errors()
         members = sorted(self._driver.configuration.members, key=lambda member: member.name)
         return [
             cluster_pb2.ControlNode(
@@ -190,7 +196,8 @@ class NodeStatus:
                 role=self._role(member.id, soft.leader),
                 match_index=matches.get(member.id, 0),
                 last_contact_time=_to_time(self._shown_contact(member.id)),
-                reachable=member.id == self._me.id or self._is_reachable(member.id),
+                reachable=member.id not in unreachable,
+                error="; ".join(errors.get(member.id, ())),
             )
             for member in members
         ]
@@ -201,7 +208,7 @@ class NodeStatus:
         Followers only contact each other in elections, so an old contact would look like a failure.
         """
         is_quiet = not self._driver.is_ready_leader and member_id != self._driver.soft_state.leader
-        if is_quiet and self._is_reachable(member_id):
+        if is_quiet and self._transport.is_connected(member_id):
             return None
         return self._transport.last_contact.get(member_id)
 

@@ -51,6 +51,9 @@ class Progress:
         self.recent_active = False
         #: Ticks since the last message from this member; NEVER_CONTACTED_TICKS if there was none.
         self.ticks_since_contact = NEVER_CONTACTED_TICKS
+        #: Ticks since `match` increased, or since the member answered a heartbeat while it had all
+        #: entries. Only for operators.
+        self.ticks_since_progress = 0
         #: A periodic heartbeat (not one for a read) was sent; its answer allows one retry.
         self.retry_due = False
         #: The highest commit index that was sent to the follower.
@@ -102,6 +105,7 @@ class Progress:
         if index <= self.match:
             return False
         self.match = index
+        self.ticks_since_progress = 0
         self.probe_sent = False
         return True
 

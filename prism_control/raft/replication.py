@@ -117,6 +117,7 @@ class Replication:
         """Advance the time by one tick, and send heartbeats if they are due."""
         for progress in self.progress.values():
             progress.ticks_since_contact += 1
+            progress.ticks_since_progress += 1
         self._heartbeat_elapsed += 1
         if self._heartbeat_elapsed < heartbeat_ticks:
             return
@@ -210,6 +211,8 @@ class Replication:
         if progress is None:
             return
         progress.record_contact()
+        if progress.match == self._log.last_index:
+            progress.ticks_since_progress = 0
         progress.read_round = max(progress.read_round, reply.read_context)
         progress.command_version = reply.command_version
         if progress.take_retry() and progress.match < progress.next - 1:

@@ -27,6 +27,7 @@ from prism_control.raft.types import (
     SnapshotRequest,
 )
 from prism_control.transport import wire
+from prism_control.transport.errors import Cause, PeerError, explain
 from prism_daemon_base.cancellation import raise_if_cancelled
 from prism_daemon_base.grpc_server.outgoing_stream import OutgoingStream, open_stream
 from prism_daemon_base.notifier import Notifier
@@ -63,6 +64,7 @@ class PeerLink:
         address: host:port of the peer's --raft.
         unreachable: Called when messages to the peer were lost.
         disconnected: Called when an established stream has ended.
+        peer_errors: Returns what each request reports about the peers of this member.
     """
 
     def __init__(
@@ -71,7 +73,9 @@ class PeerLink:
         address: str,
         unreachable: Callable[[MemberId], None],
         disconnected: Callable[[MemberId], None],
+        peer_errors: Callable[[], Sequence[raft_pb2.PeerError]] = tuple,
     ) -> None:
+        self._peer_errors = peer_errors
         self._hello = hello
         self.address = address
         self._unreachable = unreachable
@@ -82,8 +86,14 @@ class PeerLink:
         self._stream: OutgoingStream | None = None
         self.connected = False
         self._reconnect = asyncio.Event()
-        #: The error message if the peer refuses this member, for status output; else None.
-        self.refusal: str | None = None
+        #: The error message if the peer refuses this member; else None.
+        self._refusal: str | None = None
+        #: Why the last attempt has failed, or the last stream has ended. Old while `connected`.
+        self.error = PeerError(Cause.TIMEOUT, "the first attempt to connect has not ended")
+        #: Monotonic time at which the last stream ended, or at which the link was created.
+        self.ended_s = time.monotonic()
+        #: The same for the streams that the peer opens to this member.
+        self.incoming_ended_s = self.ended_s
 
     def send(self, message: Message) -> None:
         """Queue a message. A heartbeat replaces an older one that is still queued."""
@@ -102,8 +112,11 @@ class PeerLink:
             if not self._stream.is_ready:
                 self._wake.notify()
                 return
-            time_ms = time.time_ns() // 1_000_000
-            request = raft_pb2.ExchangeRequest(messages=self._take_batch(), time_ms=time_ms)
+            request = raft_pb2.ExchangeRequest(
+                messages=self._take_batch(),
+                time_ms=time.time_ns() // 1_000_000,
+                peer_errors=self._peer_errors(),
+            )
             self._stream.write_now(request.SerializeToString())
 
     @property
@@ -126,7 +139,11 @@ class PeerLink:
             try:
                 await self._run_stream()
             except grpc.aio.AioRpcError as error:
-                self._log_failure(error)
+                self._record_failure(error)
+            except TimeoutError:
+                self.error = PeerError(Cause.TIMEOUT, "it accepts connections, but does not answer")
+            else:
+                self.error = PeerError(Cause.CONNECTION, "it has ended the stream")
             finally:
                 was_connected = self.connected
                 self._reset()
@@ -148,15 +165,13 @@ class PeerLink:
                     return
             self._stream = stream
             self.connected = True
-            self.refusal = None
+            self._refusal = None
             logger.info("connected to peer %016x at %s", self._hello.receiver, self.address)
             async with asyncio.TaskGroup() as tasks:
                 writer = tasks.create_task(self._write(stream))
                 # The peer sends nothing more, so this read returns when the stream ends.
                 await stream.read()
                 writer.cancel()
-        except TimeoutError:
-            return
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
         finally:
@@ -188,19 +203,23 @@ class PeerLink:
         return messages
 
     def _reset(self) -> None:
+        if self.connected:
+            self.ended_s = time.monotonic()
         self._stream = None
         self.connected = False
         self._heartbeat = None
         self._queue.clear()
         self._unreachable(self._hello.receiver)
 
-    def _log_failure(self, error: grpc.aio.AioRpcError) -> None:
+    def _record_failure(self, error: grpc.aio.AioRpcError) -> None:
+        self.error = explain(error)
         remote = from_rpc_error(error)
         if remote.reason in _REFUSALS:
+            self.error = self.error._replace(cause=Cause.REJECTED)
             # Logged once, not at each attempt.
-            if remote.message != self.refusal:
+            if remote.message != self._refusal:
                 logger.error("peer at %s refuses this member: %s", self.address, remote.message)
-            self.refusal = remote.message
+            self._refusal = remote.message
         elif self.connected:
             logger.warning(
                 "connection to peer %016x at %s failed: %s",
@@ -251,6 +270,10 @@ class Transport:
         self._incoming_streams: Counter[MemberId] = Counter()
         #: Monotonic time of the last message from each peer.
         self.last_contact: dict[MemberId, float] = {}
+        #: What each request reports about the peers of this member.
+        self.own_errors: Sequence[raft_pb2.PeerError] = ()
+        #: For each peer with a stream to this member, what its last request has reported.
+        self.reported_errors: dict[MemberId, dict[MemberId, str]] = {}
 
     async def run(self, configuration: Configuration) -> None:
         """Keep the streams open until cancelled."""
@@ -283,6 +306,9 @@ class Transport:
         if self._incoming_streams[member_id] <= 0:
             del self._incoming_streams[member_id]
             self._incoming.pop(member_id, None)
+            self.reported_errors.pop(member_id, None)
+            if member_id in self._links:
+                self._links[member_id][0].incoming_ended_s = time.monotonic()
             self._update_links()
 
     def _update_links(self) -> None:
@@ -307,6 +333,7 @@ class Transport:
                     member.raft_address,
                     self._unreachable,
                     self._link_disconnected,
+                    lambda: self.own_errors,
                 )
                 self._links[member_id] = (link, self._tasks.create_task(link.run()))
 
@@ -340,6 +367,29 @@ class Transport:
         entry = self._links.get(peer)
         return entry is not None and entry[0].connected
 
+    def broken_since_s(self, peer: MemberId) -> float | None:
+        """Return the monotonic time since which a stream to or from a peer is missing, or None.
+
+        A request and its reply use different streams, so two members need both.
+        """
+        entry = self._links.get(peer)
+        if entry is None:
+            return None
+        link = entry[0]
+        ends_s = [] if link.connected else [link.ended_s]
+        if peer not in self._incoming_streams:
+            ends_s.append(link.incoming_ended_s)
+        return min(ends_s, default=None)
+
+    def link_error(self, peer: MemberId) -> PeerError | None:
+        """Return why there is no stream to a peer; None if there is one."""
+        entry = self._links.get(peer)
+        return None if entry is None or entry[0].connected else entry[0].error
+
+    def record_errors(self, peer: MemberId, errors: Sequence[raft_pb2.PeerError]) -> None:
+        """Record what a request of a peer reports about the other members."""
+        self.reported_errors[peer] = {error.member_id: error.text for error in errors}
+
     def record_contact(self, peer: MemberId) -> None:
         """Record that a message from a peer has just arrived."""
         self.last_contact[peer] = time.monotonic()
@@ -349,7 +399,3 @@ class Transport:
         # messages, would have no recent contact.
         self.record_contact(peer)
         self._disconnected(peer)
-
-    def refusals(self) -> dict[str, str]:
-        """Return the peers that refuse this member: address → error message."""
-        return {link.address: link.refusal for link, _ in self._links.values() if link.refusal}

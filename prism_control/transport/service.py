@@ -34,6 +34,7 @@ class RaftHandlers:
         record_clock: Called with the sender of each message, and with its wall clock.
         record_secrets_keys: Called with the sender of each stream, and with the ids of its keys for
             secrets.
+        record_errors: Called with the sender of each message, and with its errors about its peers.
         snapshots: Where received snapshots are written.
         given_up: Members that were lost when this cluster was recovered. They are refused.
     """
@@ -49,6 +50,7 @@ class RaftHandlers:
     snapshots: SnapshotStore
     given_up: frozenset[MemberId] = frozenset()
     record_secrets_keys: Callable[[MemberId, Sequence[str]], None] = lambda _, _ids: None
+    record_errors: Callable[[MemberId, Sequence[raft_pb2.PeerError]], None] = lambda _, _all: None
 
 
 class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
@@ -91,6 +93,7 @@ class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
             async for request in request_iterator:
                 handlers.record_contact(sender)
                 handlers.record_clock(sender, request.time_ms)
+                handlers.record_errors(sender, request.peer_errors)
                 handlers.receive(_decode(request, sender, handlers.me))
         finally:
             handlers.peer_disconnected(sender)

@@ -164,7 +164,7 @@ async def open_stream(
         role: Role that the server's certificate must prove. Not checked without TLS.
 
     Raises:
-        AioRpcError: The server cannot be reached.
+        AioRpcError: The server cannot be reached. Its `__cause__` is the original error.
     """
     try:
         server = parse_address(address, "address")
@@ -172,9 +172,11 @@ async def open_stream(
             addresses = await asyncio.get_running_loop().getaddrinfo(
                 server.host, server.port, type=socket.SOCK_STREAM
             )
+    except TimeoutError:
+        silence = socket.gaierror("the name servers do not respond")
+        raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {silence}") from silence
     except (OSError, PrismError) as error:
-        text = str(error) or "the name servers do not respond"
-        raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from None
+        raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {error}") from error
     failures = []
     for *_, target in addresses:
         stream = OutgoingStream(address, method, message_bytes_max)
@@ -203,12 +205,12 @@ async def _connect(stream: OutgoingStream, host: str, port: int, role: PeerRole)
                 ssl=certificate.grpc_client if certificate else None,
                 server_hostname=role.certified_name if certificate else None,
             )
-    except TimeoutError:
+    except TimeoutError as error:
         stream.connection_lost(None)
-        raise _error(grpc.StatusCode.UNAVAILABLE, "the connection attempt timed out") from None
+        raise _error(grpc.StatusCode.UNAVAILABLE, "the connection attempt timed out") from error
     except OSError as error:
         text = error.reason if isinstance(error, ssl.SSLError) else str(error)
-        raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from None
+        raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from error
     except asyncio.CancelledError:
         # uvloop closes the socket, but does not notify the stream, which may already have started.
         stream.connection_lost(None)

@@ -42,7 +42,8 @@ def queries_of_dashboard() -> list[str]:
 def series(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """The names of all series that the daemons have."""
     control = ControlMetrics()
-    control.registry.register(Gauges(MagicMock(), MagicMock(), MagicMock(), MagicMock()))
+    status = MagicMock(count_voters=lambda: (3, 3))
+    control.registry.register(Gauges(MagicMock(), status, MagicMock(), MagicMock()))
     agent = CollectorRegistry()
     AgentMetrics(agent)
     CallMetrics(agent)

@@ -70,6 +70,8 @@ def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
                 lambda: [w for w in leader.cluster().warnings if "is not this member's" in w],
             )
             assert "refuses this member" in leader.log
+            sample = f'prism_raft_peer_error{{cause="rejected",peer="{member.name}"}}'
+            assert leader.metric(sample) == 1
             leader.create("still-works")
             assert impostor.list_all() == []
 

@@ -90,7 +90,7 @@ def test_without_a_majority_writes_fail_and_stale_reads_work(restored: Cluster) 
         if node is not survivor:
             node.kill()
     text = survivor.wait_readyz(503, r"2 of 3 voters unreachable since \d{4}-\d\d-\d\d .*, \d+ s ")
-    assert "start these control nodes again" in text
+    assert "first check the network" in text
     assert survivor.call("GetSandbox", sandbox="before", consistency=STALE).id == before.id
     assert [w for w in survivor.cluster().warnings if "2 of 3 voters" in w]
     read = survivor.sandboxes.GetSandbox.future(sandbox_pb2.GetSandboxRequest(sandbox="before"))

@@ -66,6 +66,7 @@ class ControlNode(_message.Message):
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
     LAST_CONTACT_TIME_FIELD_NUMBER: _builtins.int
     REACHABLE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Id of the control node in Raft, as 16 hexadecimal digits."""
     name: _builtins.str
@@ -81,8 +82,12 @@ class ControlNode(_message.Message):
     control nodes return 0.
     """
     reachable: _builtins.bool
-    """Whether the responding control node received a message from this control node within an
-    election timeout. Always true for the responding control node itself.
+    """Whether the control node counts for a majority: it acknowledges the entries of the leader.
+    Without a leader: whether it has connections to and from the responding control node.
+    """
+    error: _builtins.str
+    """Why other control nodes cannot work with this one, for people. Empty if they can. A reachable
+    control node has an error if another follower cannot reach it.
     """
     @_builtins.property
     def last_contact_time(self) -> _timestamp_pb2.Timestamp:
@@ -102,10 +107,11 @@ class ControlNode(_message.Message):
         match_index: _builtins.int = ...,
         last_contact_time: _timestamp_pb2.Timestamp | None = ...,
         reachable: _builtins.bool = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_contact_time", b"last_contact_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_address", b"api_address", "id", b"id", "last_contact_time", b"last_contact_time", "match_index", b"match_index", "name", b"name", "raft_address", b"raft_address", "reachable", b"reachable", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_address", b"api_address", "error", b"error", "id", b"id", "last_contact_time", b"last_contact_time", "match_index", b"match_index", "name", b"name", "raft_address", b"raft_address", "reachable", b"reachable", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

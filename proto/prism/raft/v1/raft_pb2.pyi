@@ -514,6 +514,7 @@ class ExchangeRequest(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    PEER_ERRORS_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """Wall clock of the sender, in milliseconds since 1970. The leader uses the median of all clocks.
     0 in the first request.
@@ -526,20 +527,53 @@ class ExchangeRequest(_message.Message):
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]:
         """Raft messages, in order."""
 
+    @_builtins.property
+    def peer_errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerError]:
+        """All peers with which the sender cannot work now. Only for operators: Raft decides nothing by
+        them.
+        """
+
     def __init__(
         self,
         *,
         hello: Global___Hello | None = ...,
         messages: _abc.Iterable[Global___RaftMessage] | None = ...,
         time_ms: _builtins.int = ...,
+        peer_errors: _abc.Iterable[Global___PeerError] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "peer_errors", b"peer_errors", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeRequest: _TypeAlias = ExchangeRequest  # noqa: Y015
+
+@_typing.final
+class PeerError(_message.Message):
+    """Why the sender of a request cannot work with another member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.int
+    """Id of that member."""
+    text: _builtins.str
+    """A sentence that names both members."""
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.int = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_id", b"member_id", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerError: _TypeAlias = PeerError  # noqa: Y015
 
 @_typing.final
 class ExchangeResponse(_message.Message):

@@ -1,6 +1,5 @@
 """What a control node says about the members of its cluster."""
 
-import math
 from unittest import mock
 
 from prism.cluster.v1 import cluster_pb2
@@ -19,7 +18,8 @@ def test_a_learner_does_not_call_itself_a_follower() -> None:
     )
     driver.core.replication = None
     transport = mock.Mock(last_contact={})
-    status = NodeStatus(me, "cl", driver, transport, mock.Mock(), lambda: True, mock.Mock())
+    health = mock.Mock(unreachable=dict, errors=dict)
+    status = NodeStatus(me, "cl", driver, transport, health, mock.Mock(), lambda: True, mock.Mock())
     assert [each.role for each in status.control_nodes()] == [
         cluster_pb2.CONTROL_NODE_ROLE_LEADER,
         cluster_pb2.CONTROL_NODE_ROLE_LEARNER,
@@ -34,9 +34,10 @@ def test_an_unreachable_learner_does_not_reduce_the_tolerated_failures() -> None
         disk_full=False,
         stalled=False,
     )
-    transport = mock.Mock(last_contact={2: math.inf, 3: math.inf, 4: -math.inf}, refusals=dict)
+    health = mock.Mock(unreachable=lambda: {4: "why"}, errors=lambda: {4: ["why"]})
     status = NodeStatus(
-        members[0], "cl", driver, transport, mock.Mock(), lambda: True, SecretCipher()
+        members[0], "cl", driver, mock.Mock(), health, mock.Mock(), lambda: True, SecretCipher()
     )
-    (warning,) = status.warnings()
+    warning, reason = status.warnings()
+    assert reason == "why"
     assert warning.startswith("unreachable: n4; 1 more control nodes can fail")

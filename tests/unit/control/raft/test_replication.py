@@ -16,6 +16,7 @@ from tests.unit.control.raft.harness import (
     Cluster,
     accept,
     handle_all,
+    led_by_1,
     make_core,
     make_leader,
     sent,
@@ -109,3 +110,16 @@ def test_proposals_are_dropped_while_too_much_is_uncommitted() -> None:
     assert leader.commit == 3
     assert leader.propose([b"x", b"y"]) == range(4, 6)
     assert leader.propose([]) == range(6, 6)
+
+
+def test_a_follower_that_answers_only_heartbeats_makes_no_progress() -> None:
+    """Large packets may be lost while small ones arrive."""
+    cluster, leader = led_by_1()
+    assert leader.replication is not None
+    progress = leader.replication.progress
+    cluster.delivers = lambda it: it.receiver != 3 or not isinstance(it, AppendRequest)
+    leader.propose([b"x"])
+    cluster.tick(50)
+    assert progress[2].ticks_since_progress < 5
+    assert progress[3].ticks_since_contact < 5
+    assert progress[3].ticks_since_progress >= 50

@@ -20,6 +20,7 @@ from prism_control.raft.types import (
     HeartbeatReply,
     Member,
 )
+from prism_control.transport.errors import Cause
 from prism_control.transport.peers import PeerLink, Transport
 from tests.rigs.waiting import until
 from tests.unit.control.transport.peer import Peer
@@ -147,9 +148,10 @@ async def test_refusal_is_logged_once_and_shown_in_the_status(
     harness = Harness(peer)
     task = asyncio.get_running_loop().create_task(harness.transport.run(harness.configuration))
     await until(lambda: len(harness.unreachable) > 4)
-    ((address, reason),) = harness.transport.refusals().items()
-    assert address == str(peer.address)
-    assert "is not this member's cluster other" in reason
+    error = harness.transport.link_error(2)
+    assert error is not None
+    assert error.cause is Cause.REJECTED
+    assert "is not this member's cluster other" in error.text
     assert len([r for r in caplog.records if "refuses this member" in r.getMessage()]) == 1
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,115 @@
+"""Which members count for a majority, and why the others do not (docs/adr/0273)."""
+
+import asyncio
+import logging
+import time
+from typing import Final
+
+from prism.raft.v1 import raft_pb2
+
+from prism_control.driver.clock import TICK_S
+from prism_control.driver.driver import Driver
+from prism_control.raft.types import Member, MemberId
+from prism_control.transport.errors import Cause, PeerError
+from prism_control.transport.peers import Transport
+
+logger = logging.getLogger(__name__)
+
+#: The longest election timeout. A shorter failure, such as a reconnect, is not reported.
+_GRACE_S: Final = 2.0
+#: As often as the leader sends heartbeats, which carry the result to the followers.
+_CHECK_INTERVAL_S: Final = 0.1
+
+
+class PeerHealth:
+    """Combines what this member sees of its peers with what they report.
+
+    All methods but `run` only read, and work in any thread.
+    """
+
+    def __init__(self, me: Member, driver: Driver, transport: Transport) -> None:
+        self._me = me
+        self._driver = driver
+        self._transport = transport
+
+    def own_errors(self) -> dict[MemberId, PeerError]:
+        """Return the peers with which this member cannot work, and the last error of each."""
+        found = {peer.id: self._error(peer) for peer in self._peers()}
+        return {peer_id: error for peer_id, error in found.items() if error is not None}
+
+    def unreachable(self) -> dict[MemberId, str]:
+        """Return the members that do not count for a majority, each with the reason.
+
+        Only the leader knows who acknowledges entries, so its followers repeat what it reports.
+        That can include this member. Without a leader, the own connections decide.
+        """
+        leader = self._driver.leader
+        if leader is not None and leader.id != self._me.id:
+            return self._transport.reported_errors.get(leader.id, {})
+        return {peer_id: error.text for peer_id, error in self.own_errors().items()}
+
+    def errors(self) -> dict[MemberId, list[str]]:
+        """Return all known errors about each member, also about one that counts."""
+        unreachable = self.unreachable()
+        reports = [{peer_id: error.text for peer_id, error in self.own_errors().items()}]
+        reports.append(unreachable)
+        if self._driver.core.replication is not None:
+            # Only the reports of followers that answer are up to date.
+            for peer in self._peers():
+                if peer.id not in unreachable:
+                    report = self._transport.reported_errors.get(peer.id, {})
+                    reports.append({it: report[it] for it in report.keys() - unreachable.keys()})
+        return {
+            member.id: texts
+            for member in self._driver.configuration.members
+            if (texts := list(dict.fromkeys(it[member.id] for it in reports if member.id in it)))
+        }
+
+    async def run(self) -> None:
+        """Log the errors of this member, and let its peers know them, until cancelled."""
+        # Causes can alternate, as `timeout` and `no_route` do. Each is logged once in an outage.
+        logged: dict[MemberId, set[Cause]] = {}
+        while True:
+            errors = self.own_errors()
+            self._transport.own_errors = [
+                raft_pb2.PeerError(member_id=peer_id, text=error.text)
+                for peer_id, error in errors.items()
+            ]
+            leads = self._driver.core.replication is not None
+            for peer in self._peers():
+                has_ended = peer.id in logged and peer.id not in errors
+                # A former leader does not know whether a peer acknowledges entries again.
+                if has_ended and (leads or logged[peer.id] != {Cause.NO_ACKNOWLEDGEMENT}):
+                    logger.info("%s is reachable again", peer.name)
+            logged = {peer_id: logged.get(peer_id, set()) for peer_id in errors}
+            for peer_id, error in errors.items():
+                if error.cause not in logged[peer_id]:
+                    logged[peer_id].add(error.cause)
+                    logger.warning("%s", error.text)
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    def _peers(self) -> list[Member]:
+        return [it for it in self._driver.configuration.members if it.id != self._me.id]
+
+    def _error(self, peer: Member) -> PeerError | None:
+        broken_s = self._transport.broken_since_s(peer.id)
+        replication = self._driver.core.replication
+        progress = replication.progress.get(peer.id) if replication is not None else None
+        is_stuck = progress is not None and progress.ticks_since_progress * TICK_S >= _GRACE_S
+        if not is_stuck and (broken_s is None or time.monotonic() - broken_s < _GRACE_S):
+            return None
+        me = self._me
+        if error := self._transport.link_error(peer.id):
+            text = f"{me.name} cannot reach {peer.name} at {peer.raft_address}: {error.text}"
+            return PeerError(error.cause, text)
+        if broken_s is not None:
+            return PeerError(
+                Cause.NO_INBOUND,
+                f"{peer.name} does not connect to {me.name} at {me.raft_address}, although the "
+                f"other direction works: check that this port is open, and the log of {peer.name}",
+            )
+        return PeerError(
+            Cause.NO_ACKNOWLEDGEMENT,
+            f"{peer.name} acknowledges no entries of {me.name}: it hangs, its disk is full or "
+            "slow, it loads a snapshot, or packets are lost",
+        )
