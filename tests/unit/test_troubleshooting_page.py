@@ -1,0 +1,56 @@
+"""Each symptom on the page about troubleshooting has a test that causes it, or a reason why not."""
+
+import re
+
+from prism_control.transport.errors import Cause
+from tests.rigs.programs import ROOT
+
+_PAGE = (ROOT / "docs/operations/troubleshooting.md").read_text()
+_HERE = "test_troubleshooting.py::test_"
+_MEMBERS = "control/test_unreachable_members.py::test_"
+#: The first cell of each row, and the beginning of the id of its test in tests/integration.
+_TESTS = {
+    "every write is slow": f"{_HERE}the_metrics_show_whose_disk",
+    "`QUEUE_FULL`": f"{_HERE}a_full_queue",
+    "`OVERLOADED`": f"{_HERE}a_refused_create",
+    "`TOO_MANY_CALLS`": f"{_HERE}a_refused_create",
+    "sandboxes stay `PENDING`": f"{_HERE}a_pending_sandbox",
+    "a node gets no new sandboxes": f"{_HERE}the_list_of_nodes_names",
+    "sandboxes are `STOPPED` with `NODE_MEMORY_PRESSURE`": "test_causes.py::test_memory_pressure",
+    "sandboxes are `STOPPED` with `NODE_DISK_PRESSURE` or `OUT_OF_DISK`": (
+        "agent/recovery/test_full_disk.py::test_sandbox_that_floods_the_disk"
+    ),
+    "sandboxes stay `SCHEDULED`": f"{_HERE}the_list_shows_the_silent_node",
+    "the leader changes often": f"{_HERE}a_leader_that_stands_still",
+    "no leader": "control/test_writes.py::test_without_a_majority",
+    "watchers get `COMPACTED`": "control/test_endpoints.py::test_restarted_node",
+    "`Too many open files`": f"{_HERE}a_control_node_without_file_descriptors",
+    "`dns`": f"{_MEMBERS}names_that_vanish",
+    "`timeout`": f"{_MEMBERS}a_partition",
+    "`no_route`": f"{_MEMBERS}a_partition",
+    "`no_inbound`": f"{_MEMBERS}a_follower_whose_raft_port_is_closed",
+    "`no_local_port`": f"{_MEMBERS}a_follower_without_a_free_local_port",
+    "`open_files`": f"{_HERE}a_control_node_without_file_descriptors",
+    "`refused`": f"{_HERE}a_stopped_member",
+    "`tls`": f"{_HERE}a_stopped_member",
+    "`rejected`": "control/test_membership.py::test_member_of_another_cluster_is",
+    "`no_acknowledgement`": f"{_HERE}a_follower_whose_disk_hangs",
+}
+#: Rows about the speed of one client or sandbox, or about the kernel; and the cause for all else.
+_WITHOUT_TEST = {
+    "one client slows others down",
+    "snapshots and forks of virtual machines are slow",
+    "commands are slow",
+    "the console shows `EXT4-fs (loop3): shut down requested` and `Aborting journal`",
+    "`connection`",
+}
+
+
+def test_each_symptom_has_a_test() -> None:
+    tables = re.findall(r"^\| (?:symptom|cause) \|.*\n.*\n((?:\|.*\n)+)", _PAGE, re.M)
+    symptoms = {row.split("|")[1].strip() for table in tables for row in table.splitlines()}
+    assert symptoms - {""} == _TESTS.keys() | _WITHOUT_TEST
+    assert {f"`{cause}`" for cause in Cause} <= symptoms
+    for test in _TESTS.values():
+        file, name = test.split("::")
+        assert f"def {name}" in (ROOT / "tests/integration" / file).read_text()
