@@ -40,7 +40,13 @@ from prism_contract import limits as common_limits
 from prism_contract.addresses import parse_address
 from prism_contract.egress import parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
-from prism_contract.names import generate_id, validate_name
+from prism_contract.names import (
+    MACHINE_LABEL,
+    ZONE_LABEL,
+    generate_id,
+    validate_labels,
+    validate_name,
+)
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import listening, log, memory, process, settings, tracing
 
@@ -90,7 +96,7 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         control=control,
         started_by=flags["started_by"],
         runtime=flags["runtime"],
-        labels=parse_labels(flags["label"], "--label"),
+        labels=_to_labels(flags),
         insecure=flags["insecure"],
         join_token=settings.check_join_token(flags["join_token"]),
         join_token_file=Path(token_file).absolute() if token_file else None,
@@ -114,6 +120,13 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         dns_servers=parse_dns_servers(flags["dns_servers"], "--dns-servers"),
         capacity=_to_capacity(flags),
     )
+
+
+def _to_labels(flags: dict[str, Any]) -> dict[str, str]:
+    labels = {MACHINE_LABEL: settings.machine_id()} | parse_labels(flags["label"], "--label")
+    if zone := settings.check_zone(flags["zone"]):
+        labels[ZONE_LABEL] = zone
+    return validate_labels(labels, "--label")
 
 
 def _to_store_disk(text: str) -> int | None:
@@ -292,6 +305,7 @@ def _read_node_id(data_dir: Path) -> str:
     "--runtime=auto also offers the runtime vm.",
 )
 @click.option("--label", multiple=True, metavar="K=V", help="Label of this node; repeatable.")
+@settings.zone_option
 @click.option(
     "--slots",
     type=settings.Integer(),

@@ -16,6 +16,10 @@ _USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-
 _ENV_KEY: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: In a node selector, this key selects one node by its name or id.
 NODE_LABEL: Final = "prism/node"
+#: Node label: nodes with the same value run on one machine.
+MACHINE_LABEL: Final = "prism/machine"
+#: Node label: the value of --zone.
+ZONE_LABEL: Final = "prism/zone"
 #: Secret files are in an in-memory file system, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")

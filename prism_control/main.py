@@ -86,6 +86,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     help="Host name or IP address at which other machines reach this control node "
     "(default: the hosts of --raft and --api, or its own entry in --join, or its IP address).",
 )
+@settings.zone_option
 @click.option("--bootstrap", is_flag=True, help="Create a cluster with only this control node.")
 @click.option(
     "--bootstrap-expect",

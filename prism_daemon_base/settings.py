@@ -4,6 +4,7 @@ A setting comes from the first of these that has it: the flag, the environment v
 the TOML file given by --config, the default.
 """
 
+import hashlib
 import os
 import signal
 import sys
@@ -16,6 +17,7 @@ import click
 
 from prism_contract import __version__
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.names import ZONE_LABEL, validate_labels
 from prism_contract.numerals import is_integer
 from prism_contract.rpc import tls
 from prism_contract.tokens import split_token
@@ -155,6 +157,31 @@ def trace_options(command: Callable[..., Any]) -> Callable[..., Any]:
         help="Send traces of requests to this OpenTelemetry collector (OTLP over HTTP), such as "
         "http://collector:4318.",
     )(command)
+
+
+def zone_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --zone. Pass its value to `check_zone`."""
+    return click.option(
+        "--zone",
+        default="",
+        metavar="NAME",
+        help="Zone or rack of this machine, such as eu-central-1a. Replicas go to different zones, "
+        "and `prismctl info` says if the loss of one zone would stop the cluster.",
+    )(command)
+
+
+def check_zone(zone: str) -> str:
+    """Return the value of --zone; raise InvalidArgumentError if no label can have it."""
+    return validate_labels({ZONE_LABEL: zone}, "--zone")[ZONE_LABEL]
+
+
+def machine_id() -> str:
+    """Return a text that all daemons on this machine share until it reboots, also in containers.
+
+    /etc/machine-id would not do: the copies of a machine image share it, and containers do not.
+    """
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    return hashlib.sha256(boot_id).hexdigest()[:12]
 
 
 def audit_options(command: Callable[..., Any]) -> Callable[..., Any]:

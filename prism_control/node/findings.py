@@ -4,7 +4,7 @@ All projects can read the findings, so they name no project and no sandbox. The 
 of deploy/prometheus/alerts.yml, but a finding does not wait until a problem has lasted.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from prism.agent.v1.agent_pb2 import Vitals
@@ -12,7 +12,10 @@ from prism.cluster.v1.cluster_pb2 import Finding
 
 from prism_contract.limits import GIB
 from prism_control.calls.validation import format_time
+from prism_control.scheduler.replicas import NodeRoles
+from prism_control.state.failure_domains import Domain, Footprint, domain_of
 from prism_control.state.machine import Machine
+from prism_control.state.nodes import object_store_of
 
 #: Replicas that are missing for longer are a problem. See the alert PrismCopiesMissing.
 _MISSING_S_MAX: Final = 60
@@ -32,6 +35,9 @@ _LIMIT_RATIO_MAX: Final = 0.8
 _DISK_FULL_RATIO: Final = 0.95
 #: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
 _FULL_IN_S_MIN: Final = 3600
+#: With fewer machines or zones, one of them always has a majority of the voters.
+_VOTER_DOMAINS_MIN: Final = 3
+_DOMAINS_RUNBOOK: Final = "docs/operations/storage.md#machines-and-zones"
 _WAITS: Final = {
     "cpu_wait_seconds": "a CPU",
     "files_wait_seconds": "the last step's files",
@@ -102,6 +108,66 @@ def protection(
         kinds = ", ".join(f"{kind}: {count}" for kind, count in counts.items() if count)
         text = f"replicas have been missing for {format_time(max(1, missing.age_s))} ({kinds})"
     yield _finding(topic, text, "PrismCopiesMissing", is_problem=missing.age_s > _MISSING_S_MAX)
+
+
+def failure_domains(
+    machine: Machine, voters: Mapping[str, Domain], short_of_space: Collection[str]
+) -> Iterator[Finding]:
+    """Say what the loss of one machine or zone would take with it.
+
+    That is a problem only if the cluster has enough machines or zones to avoid it. So a cluster
+    for development is healthy.
+    """
+    known = {*map(domain_of, machine.nodes()), *voters.values()}
+    machines = len({it.machine for it in known})
+    zones = len({it.zone for it in known if it.zone})
+    for text, is_problem in (
+        *_replica_domains(machine, short_of_space),
+        *_voter_domains(voters, machines, zones),
+    ):
+        yield Finding(topic="Protection", text=text, runbook=_DOMAINS_RUNBOOK if is_problem else "")
+
+
+def _replica_domains(
+    machine: Machine, short_of_space: Collection[str]
+) -> Iterator[tuple[str, bool]]:
+    """Yield statements on where new replicas go, each with whether it is a problem."""
+    nodes = list(machine.nodes())
+    receivers = NodeRoles(machine, short_of_space).receivers
+    if len(nodes) < 2 or all(map(object_store_of, receivers)):
+        return
+    usable = Footprint(receivers)
+    known = Footprint(nodes)
+    zones = sorted(usable.zones - {""})
+    if len(zones) > 1:
+        yield f"replicas go to different zones ({len(zones)} zones take them)", False
+    elif len(usable.machines) == 1:
+        text = "all nodes that take replicas are on one machine, so its loss can lose data"
+        yield text, known.spread > usable.spread
+    elif "" not in usable.zones:
+        text = f"all nodes that take replicas are in zone {zones[0]}, so its loss can lose data"
+        yield text, known.spread > usable.spread
+    else:
+        yield f"replicas go to different machines ({len(usable.machines)} take them)", False
+    without_zone = _names(machine, (it.id for it in receivers if not domain_of(it).zone))
+    if without_zone and known.zones != {""}:
+        text = f"{_some(without_zone)} has no --zone, so its replicas may stay in one zone"
+        yield text, len(known.zones - {""}) > 1
+
+
+def _voter_domains(
+    voters: Mapping[str, Domain], machines: int, zones: int
+) -> Iterator[tuple[str, bool]]:
+    """Yield each machine or zone without which no majority is left, and if that is avoidable."""
+    groups: dict[tuple[str, str, int], list[str]] = {}
+    for name, domain in sorted(voters.items()):
+        groups.setdefault(("on one machine", domain.machine, machines), []).append(name)
+        if domain.zone:
+            groups.setdefault((f"in zone {domain.zone}", "", zones), []).append(name)
+    for (place, _, available), names in groups.items():
+        if len(names) > 1 and 2 * len(names) >= len(voters):
+            text = f"{len(names)} of {len(voters)} voters ({', '.join(names)}) are {place}"
+            yield f"{text}, so its loss stops all writes", available >= _VOTER_DOMAINS_MIN
 
 
 def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:

@@ -167,5 +167,6 @@ def _flags(settings: NodeSettings, me: Member) -> list[str]:
         f"--metrics={Address(settings.metrics.host, metrics_port)}",
         f"--join-token-file={settings.data_dir.absolute() / AGENT_TOKEN_FILE}",
         f"--insecure={settings.insecure}",
+        *([f"--zone={settings.zone}"] if settings.zone else ()),
         *(settings.agent_flags or ()),
     ]

@@ -23,9 +23,10 @@ from prism_control.node.peer_health import PeerHealth
 from prism_control.node.status import NodeStatus
 from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
-from prism_control.raft.types import Configuration, Member, SnapshotRequest
+from prism_control.raft.types import Configuration, Member, MemberId, SnapshotRequest
 from prism_control.scaling.provider import Providers
 from prism_control.state import commands
+from prism_control.state.failure_domains import Domain
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore
@@ -33,6 +34,7 @@ from prism_control.transport.peers import Transport
 from prism_control.transport.service import RaftHandlers
 from prism_control.transport.snapshots import send_snapshot
 from prism_daemon_base.notifier import Notifier
+from prism_daemon_base.settings import machine_id
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +66,7 @@ class ClusterMember:
         changed: Notified when role, leader, term or configuration change.
         cipher: Encrypts secrets.
         providers: Start and stop nodes.
+        zone: The zone of this member; empty if it is not known.
         region_api: Where other regions reach this cluster; if empty, at its control nodes.
     """
 
@@ -84,11 +87,14 @@ class ClusterMember:
         changed: Notifier,
         cipher: SecretCipher,
         providers: Providers,
+        zone: str,
         region_api: Sequence[str] = (),
     ) -> None:
         self._cipher = cipher
         self._me = me
         self._identity = identity
+        #: Where the members run, as they have last said.
+        self._domains = {me.id: Domain(machine_id(), zone)}
         self.cluster_id = identity.cluster_id
         self._snapshots = snapshots
         self._metrics = metrics
@@ -112,6 +118,7 @@ class ClusterMember:
             driver.report_disconnected,
             self._start_snapshot_transfer,
             cipher.key_ids,
+            self._domains[me.id],
         )
         driver.on_configuration = self._update_members
         self.membership = Membership(driver, peers, replica, identity.cluster_id)
@@ -145,6 +152,18 @@ class ClusterMember:
         self._transport.update(configuration)
         self._clock.keep(configuration.ids())
 
+    def _record_domain(self, member_id: MemberId, machine: str, zone: str) -> None:
+        self._domains[member_id] = Domain(machine, zone)
+
+    def voter_domains(self) -> dict[str, Domain]:
+        """Return by name where the voters run. One that was never heard has its own machine."""
+        configuration = self.driver.configuration
+        return {
+            it.name: self._domains.get(it.id, Domain(it.name))
+            for it in configuration.members
+            if configuration.is_voter(it.id)
+        }
+
     def raft_handlers(self) -> RaftHandlers:
         """Return the callbacks for this member's Raft service."""
         return RaftHandlers(
@@ -160,6 +179,7 @@ class ClusterMember:
             given_up=frozenset(self._identity.given_up),
             record_secrets_keys=self._cipher.record_keys,
             record_errors=self._transport.record_errors,
+            record_domain=self._record_domain,
         )
 
     async def run(self) -> None:

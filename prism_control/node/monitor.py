@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +21,7 @@ from prism_control.data.quota import stored_amounts
 from prism_control.metrics import ControlMetrics
 from prism_control.node import findings
 from prism_control.node.gauges import PROJECTS_MAX
+from prism_control.state.failure_domains import Domain
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeState
@@ -49,6 +50,8 @@ class Monitor:
         vitals: Returns what a node has last reported, by its id; None if it has not.
         metrics: Gets the gauges.
         batcher: The queues of proposals; None if batching is turned off.
+        short_nodes: Returns the ids of the nodes that have a shortage.
+        voters: Returns by name where the voting control nodes run.
     """
 
     def __init__(
@@ -59,11 +62,15 @@ class Monitor:
         vitals: Callable[[str], agent_pb2.Vitals | None],
         metrics: ControlMetrics,
         batcher: Batcher | None,
+        short_nodes: Callable[[], Collection[str]] = tuple,
+        voters: Callable[[], Mapping[str, Domain]] = dict,
     ) -> None:
         self._api = api
         self._data_dir = data_dir
         self._calls = calls
         self._vitals = vitals
+        self._short_nodes = short_nodes
+        self._voters = voters
         self._metrics = metrics.leader
         self._batch_metrics = metrics.batcher
         self._batcher = batcher
@@ -150,6 +157,7 @@ class Monitor:
         machines = nodes | {"the leader": self._own}
         return (
             *findings.protection(machine, None if is_new else self._missing, nodes, silent),
+            *findings.failure_domains(machine, self._voters(), self._short_nodes()),
             *findings.speed(nodes, machine.counts[SandboxState.PENDING]),
             *findings.disks(machines, len(machine.nodes()) - len(nodes)),
             findings.limits(machines),

@@ -286,6 +286,7 @@ class ControlNode:
             changed=self.changed,
             cipher=self._cipher,
             providers=Providers(self._settings.providers, security.signer, self._settings.cost_max),
+            zone=self._settings.zone,
             region_api=self._settings.region_api,
         )
         self.changed.notify()
@@ -444,7 +445,14 @@ class ControlNode:
         data_dir = self._settings.data_dir
         batching = batcher if self._settings.batching.enabled else None
         monitor = Monitor(
-            context, data_dir, server.limiter, dispatcher.vitals, self._metrics, batching
+            context,
+            data_dir,
+            server.limiter,
+            dispatcher.vitals,
+            self._metrics,
+            batching,
+            dispatcher.short_nodes,
+            voters=lambda: self._member.voter_domains() if self._member is not None else {},
         )
         view = ClusterView(
             cluster=self._cluster,

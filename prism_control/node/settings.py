@@ -47,6 +47,7 @@ class NodeSettings:
         api: Listen address for clients and agents.
         metrics: Listen address for metrics and health checks.
         advertise: Host at which others reach this node; empty to detect it.
+        zone: The zone of this machine; empty if it is not known.
         bootstrap: Whether to start a new cluster with this node as its only member.
         bootstrap_expect: Number of members that form a new cluster together; 0 to form none.
         join: Raft addresses of the other members.
@@ -77,6 +78,7 @@ class NodeSettings:
     api: Address
     metrics: Address
     advertise: str
+    zone: str
     bootstrap: bool
     bootstrap_expect: int
     join: tuple[str, ...]
@@ -127,6 +129,7 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         api=parse_address(flags["api"], "--api", API_PORT),
         metrics=parse_address(flags["metrics"], "--metrics", METRICS_PORT),
         advertise=_advertised_host(flags["advertise"]) if flags["advertise"] else "",
+        zone=settings.check_zone(flags["zone"]),
         bootstrap=flags["bootstrap"] or expect == 1,
         bootstrap_expect=expect or 0,
         join=join,

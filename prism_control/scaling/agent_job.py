@@ -15,7 +15,7 @@ from prism_control.scaling.clouds.options import check_options
 #: Flags of `prism-agent` that an option can set.
 AGENT_FLAGS: Final = frozenset((
     "cpu", "disk", "dns-servers", "egress", "store-disk", "insecure", "label", "listen",
-    "max-starts", "memory", "metrics", "runtime", "slots",
+    "max-starts", "memory", "metrics", "runtime", "slots", "zone",
 ))  # fmt: skip
 #: Environment variable with the path of the agent. Without it, the job searches PATH for
 #: `prism-agent`.

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from prism_control.scheduler.replicas import NodeRoles
+from prism_control.state.failure_domains import Footprint, farthest, widening
 from prism_control.state.logs import OPEN_MS, STORE, LogRow, Phase, rank_for
 from prism_control.state.machine import Machine
 from prism_control.state.model import keeps_files_in_drain
@@ -145,7 +146,7 @@ class LogPlanner:
             kept = [STORE + log.store, *(safe if log.is_damaged else ())]
         elif len(safe) >= (self._copies if log.is_complete else _COPIES_MIN):
             safe.sort(key=lambda it: it in roles.grouped if log.is_complete else it != log.writer)
-            kept = safe[: self._copies]
+            kept = self._far_apart(safe)
         elif log.writer in roles.sources and not log.is_complete and set(safe) - {log.writer}:
             kept = safe  # a drained writer can then complete the log
         else:
@@ -155,6 +156,17 @@ class LogPlanner:
         if self._stays(STORE + log.store):
             kept.append(STORE + log.store)  # only the store has the files that nodes have freed
         return [it for it in log.holders if it not in kept]
+
+    def _far_apart(self, node_ids: list[str]) -> list[str]:
+        """Choose the nodes that keep a log: the first one, and those farthest from it."""
+        if len(node_ids) <= self._copies:
+            return node_ids
+        first, *others = self.roles.rows_of(node_ids)
+        kept = [first]
+        while len(kept) < self._copies:
+            kept.append(farthest(others, kept)[0])
+            others.remove(kept[-1])
+        return [it.id for it in kept]
 
     def next_place(self, log: LogRow, failing: Collection[str] = ()) -> str:
         """Return the place for another replica; empty if none is needed, or none is possible."""
@@ -170,12 +182,20 @@ class LogPlanner:
             return STORE + store
         staying = {it for it in log.holders if self._stays(it, failing)}
         others = (it for it in roles.receivers if it.id not in log.holders and it.id not in failing)
-        if len(staying) >= self._copies:
-            if not (log.is_complete and staying <= roles.idle):
-                return ""
+        holders = roles.rows_of(staying)
+        has_only_nodes = len(holders) == len(staying)  # an object store may be catching up
+        candidates: Iterable[NodeRow]
+        if len(staying) < self._copies:
+            candidates = others
+        elif has_only_nodes and Footprint(holders).is_widened_by(roles.receiver_domains):
+            candidates = widening(others, holders)
+        elif log.is_complete and staying <= roles.idle:
             # These nodes can stop when a node outside the node groups has the log.
-            others = (it for it in others if it.id not in roles.grouped)
-        best = min(others, key=lambda it: rank_for(log.id, it), default=None)
+            candidates = (it for it in others if it.id not in roles.grouped)
+        else:
+            return ""
+        far = farthest(candidates, holders, roles.rows_of(failing))
+        best = min(far, key=lambda it: rank_for(log.id, it), default=None)
         return "" if best is None else best.id
 
     def is_recent(self, log: LogRow, now_ms: int) -> bool:

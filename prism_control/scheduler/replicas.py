@@ -5,12 +5,20 @@ from __future__ import annotations
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
+from functools import cached_property
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from prism_contract.downloads import owned_downloads, parse_version
 from prism_contract.limits import INVENTORY_OBJECTS_MAX
 from prism_control.state.catalogue import Catalogue
+from prism_control.state.failure_domains import (
+    Domain,
+    Footprint,
+    farthest,
+    sample_domains,
+    widening,
+)
 from prism_control.state.machine import Machine
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import (
@@ -43,6 +51,9 @@ _RETRY_MAX_MS: Final = 600_000
 _FAILING_MS: Final = 4 * _RETRY_MIN_MS
 #: A node has this time to report a copy that it has made.
 _REPORT_TIMEOUT_MS: Final = 15_000
+#: So many old objects at a time wait for a replica that is only farther away. A new zone concerns
+#: all objects, and they must not delay those that have a single replica.
+_WIDENED_MAX: Final = 8
 
 
 class _Gap(NamedTuple):
@@ -83,6 +94,8 @@ class NodeRoles:
         self.receivers: list[NodeRow] = []
         self._targets: list[NodeRow] = []
         self._targets_with_root: list[NodeRow] = []
+        #: By whether an object needs root: the results of `target_domains`.
+        self._target_domains: dict[bool, Collection[Domain]] = {}
         #: The object stores that nodes have, and those that a node can read now.
         self.stores: set[str] = set()
         self.readable_stores: set[str] = set()
@@ -116,14 +129,32 @@ class NodeRoles:
 
     def targets_for(self, row: SavedRow) -> list[NodeRow]:
         """Return the nodes that accept an object. Nodes without root cannot use all snapshots."""
+        return self._targets_with_root if self._needs_root(row) else self._targets
+
+    def _needs_root(self, row: SavedRow) -> bool:
         if not row.is_snapshot:
-            return self._targets
+            return False
         machine = self._machine
         # If the node that saved it was removed, its holders show whether it needs root.
         node_ids = [row.node_id] if machine.node(row.node_id) else machine.catalogue.holders(row)
         nodes = filter(None, map(machine.node, node_ids))
-        needs_root = all((SNAPSHOTS_LABEL, "") in node.labels for node in nodes)
-        return self._targets_with_root if needs_root else self._targets
+        return all(node.label(SNAPSHOTS_LABEL) == "" for node in nodes)
+
+    def rows_of(self, places: Iterable[str]) -> list[NodeRow]:
+        """Return the nodes among some places."""
+        return [*filter(None, map(self._machine.node, places))]
+
+    @cached_property
+    def receiver_domains(self) -> Collection[Domain]:
+        """A sample of the domains that accept logs."""
+        return sample_domains(self.receivers)
+
+    def target_domains(self, row: SavedRow) -> Collection[Domain]:
+        """Return a sample of the domains that accept an object."""
+        needs_root = self._needs_root(row)
+        if needs_root not in self._target_domains:
+            self._target_domains[needs_root] = sample_domains(self.targets_for(row))
+        return self._target_domains[needs_root]
 
 
 class ReplicaPlanner:
@@ -131,14 +162,19 @@ class ReplicaPlanner:
 
     An object needs another replica on a node if it has fewer than `copies` replicas on staying
     nodes; the object store counts as one. It also needs one if only idle nodes of node groups have
-    it, because these can stop when a node outside the groups has it. Each durable object is
-    uploaded to the object store, after its parent. An object inherits `copies` and durability from
-    the objects that need it.
+    it, because these can stop when a node outside the groups has it; and if its replicas share
+    a machine or a zone, and a node elsewhere accepts it. Each durable object is uploaded to the
+    object store, after its parent. An object inherits `copies` and durability from the objects that
+    need it.
     """
 
     def __init__(self) -> None:
         #: References that this round over the catalogue has not examined yet, the next one last.
         self._unexamined: list[str] = []
+        #: Those of them that are new, or for which a create waits.
+        self._noticed: set[str] = set()
+        #: The gaps that count toward `_WIDENED_MAX`.
+        self._widened: set[_Gap] = set()
         #: For each owner: the possibly missing replicas, and since when. Owners take turns.
         self._missing_by_owner: dict[str, dict[_Gap, int]] = {}
         self._running: set[_Gap] = set()
@@ -151,6 +187,7 @@ class ReplicaPlanner:
         self._backoffs: dict[_Gap, dict[str, tuple[int, int]]] = {}
         #: As in the last call of `plan`.
         self._short_of_space: Collection[str] = ()
+        self._nodes: NodeRoles | None = None
 
     @property
     def wanting_count(self) -> int:
@@ -176,9 +213,21 @@ class ReplicaPlanner:
                 return True
         return False
 
-    def notice(self, references: Iterable[str]) -> None:
+    def expects_farther_replica(self, machine: Machine, row: SavedRow) -> bool:
+        """Return whether an object gets a replica in another domain, and no attempt has failed."""
+        # Each create asks, so this uses the nodes of the last pass.
+        if self._nodes is None or not _is_crowded(machine, self._nodes, row):
+            return False
+        gap = _Gap(row.reference, False)
+        failed = set(self._backoffs.get(gap, ())).difference(machine.catalogue.holders(row))
+        if gap in self._unreported:
+            failed.discard(self._unreported[gap][0])
+        return not failed and bool(_receivers(machine, self._nodes, row))
+
+    def notice(self, references: Collection[str]) -> None:
         """Examine new objects in the next pass, and not only when their turn comes."""
         self._unexamined += references
+        self._noticed.update(references)
 
     def plan(
         self, machine: Machine, now_ms: int, short_of_space: Collection[str]
@@ -192,9 +241,11 @@ class ReplicaPlanner:
         """
         if not machine.catalogue.rows and not self._missing_by_owner:
             self._unexamined.clear()
+            self._noticed.clear()
+            self._nodes = None
             return []
         self._short_of_space = short_of_space
-        nodes = NodeRoles(machine, short_of_space)
+        nodes = self._nodes = NodeRoles(machine, short_of_space)
         self._examine(machine, nodes, now_ms)
         tasks: list[ReplicaTask] = []
         for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
@@ -230,9 +281,19 @@ class ReplicaPlanner:
             self._unexamined = list(rows)
         for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
-                if _is_missing(machine, nodes, gap):
+                if _is_missing(machine, nodes, gap) or self._admit_crowded(machine, nodes, gap):
                     self._missing_by_owner.setdefault(row.owner, {}).setdefault(gap, now_ms)
+        self._noticed.difference_update(self._unexamined[-_ROWS_PER_PASS:])
         del self._unexamined[-_ROWS_PER_PASS:]
+
+    def _admit_crowded(self, machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
+        """Return whether an object with enough replicas gets a farther one now, and count it."""
+        has_turn = gap.reference in self._noticed or len(self._widened) < _WIDENED_MAX
+        row = machine.catalogue.rows[gap.reference]
+        if gap.in_store or not has_turn or not _is_crowded(machine, nodes, row):
+            return False
+        self._widened.add(gap)
+        return True
 
     def _next_gap(self, machine: Machine, nodes: NodeRoles) -> _Gap | None:
         """Return the replica whose turn it is; None if it is not missing any more."""
@@ -240,7 +301,11 @@ class ReplicaPlanner:
         gaps = self._missing_by_owner.pop(owner)
         gap = next(iter(gaps))
         since_ms = gaps.pop(gap)
-        if is_missing := _is_missing(machine, nodes, gap):
+        row = None if gap.in_store else machine.catalogue.rows.get(gap.reference)
+        is_crowded = row is not None and _is_crowded(machine, nodes, row)
+        if not is_crowded:
+            self._widened.discard(gap)
+        if is_missing := is_crowded or _is_missing(machine, nodes, gap):
             gaps[gap] = since_ms
         else:
             self._backoffs.pop(gap, None)
@@ -289,7 +354,11 @@ class ReplicaPlanner:
             )
 
         candidates = (_writers if gap.in_store else _receivers)(machine, nodes, row)
-        suitable = (node for node in candidates if pauses.get(node.id, (0, 0))[1] <= now_ms)
+        suitable = [node for node in candidates if pauses.get(node.id, (0, 0))[1] <= now_ms]
+        if not gap.in_store:
+            holders = nodes.staying.intersection(catalogue.holders(row))
+            failed = nodes.rows_of(pauses.keys() - holders)
+            suitable = farthest(suitable, nodes.rows_of(holders), failed)
         # If the best node is busy, the task waits: from a worse node, the replica may have to move
         # again.
         best = min(suitable, key=rank, default=None)
@@ -312,6 +381,8 @@ def _receivers(machine: Machine, nodes: NodeRoles, row: SavedRow) -> list[NodeRo
         if catalogue.is_pinned(row):
             cache_nodes.add(row.node_id)
         return [machine.find_node(each) for each in sorted(cache_nodes & sources)]
+    if _is_crowded(machine, nodes, row):
+        return widening(nodes.targets_for(row), nodes.rows_of(holders & nodes.staying))
     only_leaves_group = len(holders & nodes.staying) >= _copies_of(catalogue, row)
     return [
         node
@@ -421,11 +492,26 @@ def _copies_of(catalogue: Catalogue, row: SavedRow) -> int:
     return max(copies, 2) if catalogue.is_kept_for_history(row) else copies
 
 
-def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
+def _gets_replicas(catalogue: Catalogue, row: SavedRow) -> bool:
     if row.kind is Kind.STEP:  # its log has replicas
         return False
     is_cache = row.origin or row.kind is Kind.BUILD_CACHE
-    if is_cache and not machine.catalogue.is_needed(row):
+    return not is_cache or catalogue.is_needed(row)
+
+
+def _is_crowded(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
+    """Return whether an object has enough replicas, but they fail together and need not."""
+    catalogue = machine.catalogue
+    if not _gets_replicas(catalogue, row) or catalogue.store_of(row) in nodes.stores:
+        return False
+    staying = nodes.staying.intersection(catalogue.holders(row))
+    if not 1 < _copies_of(catalogue, row) <= len(staying):
+        return False
+    return Footprint(nodes.rows_of(staying)).is_widened_by(nodes.target_domains(row))
+
+
+def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
+    if not _gets_replicas(machine.catalogue, row):
         return False
     copies = _copies_of(machine.catalogue, row)
     staying = nodes.staying.intersection(machine.catalogue.holders(row))

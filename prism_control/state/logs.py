@@ -18,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from prism_control.state.catalogue import Catalogue
+from prism_control.state.failure_domains import farthest
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import SavedRow
 from prism_daemon_base.bitmaps import count_bits, has_bit, with_bit, without_bits
@@ -395,5 +396,6 @@ def first_replica(log_id: str, writer: NodeRow, nodes: Iterable[NodeRow]) -> lis
     if store := object_store_of(writer):
         return [STORE + store]
     others = (it for it in nodes if it.state is NodeState.READY and not it.cordoned)
-    ranked = sorted((rank_for(log_id, it), it.id) for it in others if it.id != writer.id)
+    far = farthest((it for it in others if it.id != writer.id), [writer])
+    ranked = sorted((rank_for(log_id, it), it.id) for it in far)
     return [node_id for _, node_id in ranked[:1]]

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_contract.names import MACHINE_LABEL
 from prism_control.state.commands import (
     VERSION,
     CordonNode,
@@ -165,8 +166,10 @@ def _update_group_from_node(tables: Tables, node: NodeRow, *, is_new: bool) -> N
 
 
 def _offer(node: NodeRow) -> tuple[ResourceAmounts, Pairs, tuple[RuntimeRow, ...]]:
-    """Return the capacity, labels and runtimes of a node, without its image labels."""
-    labels = tuple(label for label in node.labels if not label[0].startswith(IMAGE_LABEL))
+    """Return the capacity, labels and runtimes of a node, without its images and its machine."""
+    labels = tuple(
+        it for it in node.labels if it[0] != MACHINE_LABEL and not it[0].startswith(IMAGE_LABEL)
+    )
     return node.capacity, labels, node.runtimes
 
 

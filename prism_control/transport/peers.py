@@ -240,6 +240,7 @@ class Transport:
         send_snapshot: Called when the core requests the transfer of a snapshot, with the peer's
             address; the address is empty if it is not known.
         secrets_key_ids: Sent in every hello.
+        domain: The machine and the zone of this member. Sent in every hello.
     """
 
     def __init__(
@@ -250,7 +251,9 @@ class Transport:
         disconnected: Callable[[MemberId], None],
         send_snapshot: Callable[[SnapshotRequest, str], None],
         secrets_key_ids: Sequence[str] = (),
+        domain: tuple[str, str] = ("", ""),
     ) -> None:
+        self._machine, self._zone = domain
         self._secrets_key_ids = secrets_key_ids
         self._cluster_id = cluster_id
         self._me = me
@@ -346,6 +349,8 @@ class Transport:
             receiver=receiver,
             member=wire.encode_member(self._me),
             secrets_key_ids=self._secrets_key_ids,
+            machine=self._machine,
+            zone=self._zone,
         )
 
     def send(self, messages: Iterable[Message]) -> None:

@@ -35,6 +35,7 @@ class RaftHandlers:
         record_secrets_keys: Called with the sender of each stream, and with the ids of its keys for
             secrets.
         record_errors: Called with the sender of each message, and with its errors about its peers.
+        record_domain: Called with the sender of each stream, and with its machine and its zone.
         snapshots: Where received snapshots are written.
         given_up: Members that were lost when this cluster was recovered. They are refused.
     """
@@ -51,6 +52,7 @@ class RaftHandlers:
     given_up: frozenset[MemberId] = frozenset()
     record_secrets_keys: Callable[[MemberId, Sequence[str]], None] = lambda _, _ids: None
     record_errors: Callable[[MemberId, Sequence[raft_pb2.PeerError]], None] = lambda _, _all: None
+    record_domain: Callable[[MemberId, str, str], None] = lambda *_: None
 
 
 class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
@@ -87,6 +89,7 @@ class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
             return
         handlers, sender = self._check_hello(first.hello)
         handlers.record_secrets_keys(sender, first.hello.secrets_key_ids)
+        handlers.record_domain(sender, first.hello.machine, first.hello.zone)
         handlers.peer_connected(wire.decode_member(first.hello.member))
         try:
             yield raft_pb2.ExchangeResponse(member_id=handlers.me)

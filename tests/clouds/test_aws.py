@@ -87,7 +87,8 @@ def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: An
     assert found["MetadataOptions"]["HttpPutResponseHopLimit"] == 1
     attribute = {"InstanceId": found["InstanceId"], "Attribute": "userData"}
     encoded = ec2.describe_instance_attribute(**attribute)["UserData"]["Value"]
-    check_user_data(base64.b64decode(encoded).decode(), "tls-1")
+    zone = "$(cloud-init query v1.availability_zone)"
+    check_user_data(base64.b64decode(encoded).decode(), "tls-1", zone)
 
 
 def test_a_launch_template_can_have_the_type_and_the_image(ec2: Any) -> None:

@@ -126,10 +126,11 @@ def test_machines_start_once_and_are_listed_until_they_are_stopped(cloud: Azure)
 
 
 def test_a_machine_gets_the_settings_of_its_agent(cloud: Azure) -> None:
-    options = {**OPTIONS, "disk": "200", "spot": "true"}
+    options = {**OPTIONS, "disk": "200", "spot": "true", "zone": "2"}
     succeed("start", "tls-1", group="tls", options=options, tls={"tls-1": TLS})
     machine = cloud.machines["tls-1"]
     assert machine["location"] == "westeurope"
+    assert machine["zones"] == ["2"]
     properties = machine["properties"]
     assert properties["hardwareProfile"] == {"vmSize": "Standard_D16s_v5"}
     storage = properties["storageProfile"]
@@ -144,7 +145,7 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: Azure) -> None:
     assert storage["osDisk"]["deleteOption"] == interface["properties"]["deleteOption"] == "Delete"
     system = properties["osProfile"]
     load_ssh_public_key(system["linuxConfiguration"]["ssh"]["publicKeys"][0]["keyData"].encode())
-    check_user_data(base64.b64decode(system["customData"]).decode(), "tls-1")
+    check_user_data(base64.b64decode(system["customData"]).decode(), "tls-1", "westeurope-2")
 
 
 def test_machines_without_capacity_are_removed(cloud: Azure) -> None:

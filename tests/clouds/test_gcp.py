@@ -170,7 +170,7 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: ComputeEngine) -> None:
     assert machine["scheduling"]["instanceTerminationAction"] == "DELETE"
     [item] = machine["metadata"]["items"]
     assert item["key"] == "user-data"
-    check_user_data(item["value"], "tls-1")
+    check_user_data(item["value"], "tls-1", "europe-west4-a")
 
 
 def test_a_template_can_have_the_type_and_the_image(cloud: ComputeEngine) -> None:

@@ -49,7 +49,7 @@ class Pod:
         container = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
         settings = objects["ConfigMap"]["data"]
         variables = {"PRISM_NAME": self.name}
-        for each in container["env"][1:]:
+        for each in container["env"][2:]:
             value = settings[each["valueFrom"]["configMapKeyRef"]["key"]]
             variables[each["name"]] = self._local(value)
         _, _, *command = container["command"]  # without tini

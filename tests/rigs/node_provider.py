@@ -63,11 +63,12 @@ class Provider:
         assert self.succeed("list") == ["cpu-3"]
 
 
-def check_user_data(text: str, name: str) -> None:
+def check_user_data(text: str, name: str, zone: str) -> None:
     """Check that a machine gets the settings of its agent, and hides its metadata."""
     assert text.startswith("#cloud-config\n")
     content = yaml.safe_load(text)
     assert content["runcmd"][-1] == "systemctl enable --now prism-agent"
+    assert content["runcmd"][1] == f'echo "PRISM_ZONE={zone}" >>/etc/prism/prism-agent.env'
     files = {each["path"]: each["content"] for each in content["write_files"]}
     assert {each["permissions"] for each in content["write_files"]} == {"0600"}
     assert files.pop("/etc/prism/prism-agent.env").split() == [

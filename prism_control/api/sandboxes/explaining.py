@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Final
 
 from prism_contract.causes import DATA_UNAVAILABLE, REQUESTED
+from prism_contract.names import MACHINE_LABEL, ZONE_LABEL
 from prism_control.calls.waiter import condition_of
 from prism_control.data.records import holders
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
@@ -175,7 +176,7 @@ def _explain_node(machine: Machine, row: SandboxRow) -> Iterator[str]:
 
 def _requirements(shape: Shape) -> Iterator[str]:
     for key, value in shape.node_selector:
-        if not key.startswith("prism/"):
+        if key in (MACHINE_LABEL, ZONE_LABEL) or not key.startswith("prism/"):
             yield f"the label {key}={value}"
     for kind, count in shape.devices:
         yield f"{count} {kind}"

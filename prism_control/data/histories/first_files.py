@@ -88,8 +88,11 @@ def _kept_for(api: ApiContext, sandbox_id: str) -> tuple[str, ...]:
 async def _wait_for_objects(api: ApiContext, references: Iterable[str]) -> None:
     def is_awaited(reference: str) -> bool:
         row = (machine := api.machine()).catalogue.rows.get(reference)
-        if row is None or has_second_copy(machine, row):
+        if row is None:
             return False
+        if has_second_copy(machine, row):
+            # The node of the sandbox makes a copy too, and it may be beside the first one.
+            return api.memory.replicas.expects_farther_replica(machine, row)
         return api.memory.replicas.expects_replica(machine, row)
 
     references = [*references]

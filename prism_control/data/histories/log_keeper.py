@@ -33,6 +33,7 @@ from prism_control.encoding.logs import peer_proto
 from prism_control.encoding.rows import sanitize_agent_text
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.logs import LogPlanner, Progress
+from prism_control.state.failure_domains import domain_of
 from prism_control.state.logs import STORE, ChangeLog, LogRow, PinLogImage, PulledImage, rank_for
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import Kind, SavedRow
@@ -229,10 +230,15 @@ class LogKeeper:
     def _watch_changed_nodes(self, planner: LogPlanner) -> None:
         machine = self._api.machine()
         roles = planner.roles
-        common = frozenset(roles.stores), roles.staying <= roles.grouped
+        # A new zone or a second machine is a better place for the logs of all nodes.
+        zones = frozenset(it.zone for it in roles.receiver_domains)
+        machines = frozenset(it.machine for it in roles.receiver_domains)
+        domains = zones, machines if len(machines) == 1 else None
+        common = frozenset(roles.stores), roles.staying <= roles.grouped, domains
         sets = roles.staying, roles.idle, {it.id for it in roles.receivers}
         latest: set[tuple[object, ...]] = {
-            (it.id, it.state, common, *(it.id in each for each in sets)) for it in machine.nodes()
+            (it.id, it.state, domain_of(it), common, *(it.id in each for each in sets))
+            for it in machine.nodes()
         }
         if latest != self._roles:
             self._unchecked.update(dict.fromkeys(sorted(self._stuck)))

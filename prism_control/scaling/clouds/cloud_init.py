@@ -32,13 +32,18 @@ _LOAD_FIREWALL: Final = f"[Service]\nExecStartPre=+/usr/sbin/nft -f {_FIREWALL}\
 #: The address of the network device that leads to the metadata, which is the first one.
 _ADDRESS: Final = "$(ip route get 169.254.169.254 | sed -n 's/.* src \\([0-9.]*\\).*/\\1/p')"
 
+#: The zone that cloud-init has read from the metadata.
+ZONE_OF_MACHINE: Final = "$(cloud-init query v1.availability_zone)"
 
-def user_data(given: dict[str, Any], name: str) -> str:
+
+def user_data(given: dict[str, Any], name: str, zone: str = "") -> str:
     """Return the settings of a new machine. cloud-init reads JSON as YAML.
 
     Args:
         given: The provider's input; see `scaling.provider`.
         name: Name of the machine.
+        zone: Its zone, or `ZONE_OF_MACHINE`; empty if it has none. A shell expands this text, so it
+            must be a checked name.
     """
     tls = given.get("tls", {}).get(name, {})
     settings = {
@@ -60,6 +65,7 @@ def user_data(given: dict[str, Any], name: str) -> str:
         "write_files": [{**each, "permissions": "0600"} for each in files],
         "runcmd": [
             f'echo "PRISM_ADVERTISE={_ADDRESS}:7117" >>{_SETTINGS}',
+            *([f'echo "PRISM_ZONE={zone}" >>{_SETTINGS}'] if zone else ()),
             "systemctl daemon-reload",
             "systemctl enable --now prism-agent",
         ],

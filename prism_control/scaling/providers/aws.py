@@ -14,7 +14,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
-from prism_control.scaling.clouds.cloud_init import user_data
+from prism_control.scaling.clouds.cloud_init import ZONE_OF_MACHINE, user_data
 from prism_control.scaling.clouds.options import check_options
 
 _OPTIONS: Final = ("region", "type", "image", "subnet", "security_group", "spot", "template")
@@ -115,7 +115,8 @@ def _run(ec2: Any, given: dict[str, Any], name: str, ended: int) -> None:
             MinCount=1,
             MaxCount=1,
             ClientToken=token,
-            UserData=user_data(given, name),
+            # Without a subnet, EC2 chooses the zone.
+            UserData=user_data(given, name, ZONE_OF_MACHINE),
             InstanceInitiatedShutdownBehavior="terminate",
             MetadataOptions={
                 "HttpTokens": "required",

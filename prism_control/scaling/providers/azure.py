@@ -1,8 +1,8 @@
 """Runs nodes on Azure. Needs azure-identity, and finds credentials in that library's usual way.
 
 Options: `subscription`, `resource_group`, `location`, `size`, `image` and `subnet` are needed;
-`disk`, the size of the disk in GB, and `spot=true`. The image has the Debian package, and its
-settings.
+`disk`, the size of the disk in GB, `zone`, such as 1, and `spot=true`. The image has the Debian
+package, and its settings.
 
 Azure deletes a spot machine when it reclaims it. Deleting any machine also deletes its disk and its
 network interface.
@@ -28,7 +28,7 @@ from prism_control.scaling.clouds.options import check_options, name_option
 from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
 
 _NEEDED: Final = ("subscription", "resource_group", "location", "size", "image", "subnet")
-_OPTIONS: Final = (*_NEEDED, "disk", "spot")
+_OPTIONS: Final = (*_NEEDED, "disk", "spot", "zone")
 _ADDRESS: Final = "https://management.azure.com"
 _VERSION: Final = {"api-version": "2024-07-01"}
 _NETWORK_VERSION: Final = "2022-11-01"
@@ -64,6 +64,10 @@ class _ResourceGroup:
         self._path = f"/subscriptions/{subscription}/resourceGroups/{group}/providers"
         self._machines = f"{self._path}/Microsoft.Compute/virtualMachines"
         self._tags = {"prism-cluster": given["cluster"], "prism-group": given["group"]}
+        #: The zone of the nodes, named as in Azure's Kubernetes; empty if Azure chooses.
+        self._zone = ""
+        if "zone" in self._options:
+            self._zone = "-".join(name_option(self._options, key) for key in ("location", "zone"))
 
     def existing(self) -> list[str]:
         """Return the names of the machines, without those that Azure removes now."""
@@ -96,6 +100,7 @@ class _ResourceGroup:
             "location": self._options["location"],
             "tags": self._tags,
             "properties": self._properties(name, key),
+            **({"zones": [self._options["zone"]]} if self._zone else {}),
         }
         path = f"{self._machines}/{name}"
         headers = {"If-None-Match": "*"}
@@ -122,6 +127,7 @@ class _ResourceGroup:
         address = {"name": "nodes", "properties": {"subnet": {"id": subnet}}}
         interface = {"primary": True, "deleteOption": "Delete", "ipConfigurations": [address]}
         key_file = {"path": f"/home/{_USER}/.ssh/authorized_keys", "keyData": key}
+        settings = user_data(self._given, name, self._zone)
         properties: dict[str, Any] = {
             "hardwareProfile": {"vmSize": options["size"]},
             "storageProfile": {"imageReference": {"id": image}, "osDisk": disk},
@@ -132,7 +138,7 @@ class _ResourceGroup:
             "osProfile": {
                 "computerName": name,
                 "adminUsername": _USER,
-                "customData": base64.b64encode(user_data(self._given, name).encode()).decode(),
+                "customData": base64.b64encode(settings.encode()).decode(),
                 # The agent of Azure cannot work when the metadata is closed.
                 "allowExtensionOperations": False,
                 "linuxConfiguration": {

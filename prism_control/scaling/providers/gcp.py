@@ -79,10 +79,11 @@ class _Zone:
         parameters = (
             {"sourceInstanceTemplate": f"global/instanceTemplates/{template}"} if template else {}
         )
+        settings = user_data(self._given, name, name_option(self._options, "zone"))
         content = {
             "name": name,
             "labels": self._labels,
-            "metadata": {"items": [{"key": "user-data", "value": user_data(self._given, name)}]},
+            "metadata": {"items": [{"key": "user-data", "value": settings}]},
             **self._placement(),
         }
         try:

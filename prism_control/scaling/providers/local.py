@@ -20,7 +20,9 @@ from prism_control.scaling.clouds.options import check_options
 from prism_daemon_base.exposure import agent_environment
 
 _DIRECTORY: Final = "LOCAL_NODES_DIRECTORY"
-_OPTIONS: Final = ("boot_s", "cpu", "disk", "label", "max_starts", "memory", "runtime", "slots")
+_OPTIONS: Final = (
+    "boot_s", "cpu", "disk", "label", "max_starts", "memory", "runtime", "slots", "zone",
+)  # fmt: skip
 #: A stop fails if the agent still runs this long after SIGTERM.
 _STOP_TIMEOUT_S: Final = 30.0
 _AGENT: Final = (sys.executable, "-c", "from prism_agent.main import main; main()")

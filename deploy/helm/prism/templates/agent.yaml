@@ -18,6 +18,8 @@ containers:
     env:
       - name: ADDRESS
         valueFrom: {fieldRef: {fieldPath: status.podIP}}
+      - name: PRISM_ZONE
+        valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
       {{- if not $group }}
       - name: NODE
         valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

@@ -73,6 +73,8 @@ spec:
           env:
             - name: PRISM_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PRISM_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: FOUNDERS
               valueFrom: {configMapKeyRef: {name: {{ .Release.Name }}-control, key: founders}}
             - name: PRISM_JOIN

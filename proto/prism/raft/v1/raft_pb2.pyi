@@ -140,6 +140,8 @@ class Hello(_message.Message):
     RECEIVER_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     SECRETS_KEY_IDS_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Version of this protocol; always 1."""
     cluster_id: _builtins.str
@@ -148,6 +150,10 @@ class Hello(_message.Message):
     """Id of the member that makes the call."""
     receiver: _builtins.int
     """Id of the member that the sender wants to reach."""
+    machine: _builtins.str
+    """Members with the same value run on one machine."""
+    zone: _builtins.str
+    """The --zone of the sender. Empty if it has none."""
     @_builtins.property
     def member(self) -> Global___Member:
         """The sender, with its addresses. A receiver whose configuration does not yet include the sender
@@ -167,10 +173,12 @@ class Hello(_message.Message):
         receiver: _builtins.int = ...,
         member: Global___Member | None = ...,
         secrets_key_ids: _abc.Iterable[_builtins.str] | None = ...,
+        machine: _builtins.str = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "member", b"member", "receiver", b"receiver", "secrets_key_ids", b"secrets_key_ids", "sender", b"sender", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "machine", b"machine", "member", b"member", "receiver", b"receiver", "secrets_key_ids", b"secrets_key_ids", "sender", b"sender", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
