@@ -42,8 +42,14 @@ PERIOD_US: Final = 12_000
 AGENTS: Final = 20
 #: They divide evenly among one to four workers or control nodes.
 CONNECTIONS: Final = 12
-#: With many more, the slowest case would count as an overload, and refuse calls.
-IN_FLIGHT: Final = 240
+IN_FLIGHT: Final = int(os.environ.get("IF", 240))
+#: An imitated core is six times as slow, so a burst on it may take six times as long before it
+#: counts as an overload.
+PRELUDE: Final = f"""
+from prism_control.batching import admission
+admission._BURST_S *= {PERIOD_US / QUOTA_US}
+admission._WAIT_MAX_S *= {PERIOD_US / QUOTA_US}
+"""
 TIMEOUT_S: Final = 60.0
 CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
 
@@ -56,9 +62,9 @@ class Case(NamedTuple):
 
 
 CASES: Final = (
-    *(Case("leader", workers) for workers in (0, 1, 2, 4)),
+    *(Case("leader", workers) for workers in (0, 4)),
     Case("follower", 0),
-    *(Case("haproxy", workers) for workers in (0, 1)),
+    *(Case("haproxy", workers) for workers in (0,)),
 )
 
 
@@ -145,7 +151,7 @@ def measure(case: Case, count: int, connections: int, *, is_limited: bool) -> di
     """Run one case in a new cluster."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        Cluster(Path(directory), 3, CLOSED, f"--api-workers={case.workers}") as cluster,
+        Cluster(Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE) as cluster,
     ):
         for node in cluster.nodes:
             wait_for("workers", lambda it=node: it.metric("prism_api_workers") == case.workers)

@@ -24,6 +24,8 @@ _TURN_COST: Final = 2000
 _CALL_COST: Final = 200
 #: Added for each sandbox that a call creates.
 _CREATE_COST: Final = 10
+#: Added for each call in a group, which still has its own limits, wait and response.
+_GROUPED_COST: Final = 40
 #: A delete costs this many times less than a create, so that deletes do not fall behind.
 _DELETES_PER_CREATE: Final = 10
 #: The cost of each sandbox in a registration, or in the list of assignments that answers it.
@@ -85,10 +87,16 @@ class AdmissionControl:
         Raises:
             OverloadedError: More creates arrive than this control node can serve.
         """
-        now_s = asyncio.get_running_loop().time()
-        cost = _CALL_COST + count * _CREATE_COST
-        if not await self._wait(self._clients, cost, project, client, now_s + _WAIT_MAX_S):
+        if not await self._wait_to_create(_CALL_COST + count * _CREATE_COST, project, client):
             raise self.refusal()
+
+    async def admit_group(self, calls: int, project: str, client: str) -> bool:
+        """Wait until a group of single creates may begin. If False, each must get a `refusal`."""
+        return await self._wait_to_create(_CALL_COST + calls * _GROUPED_COST, project, client)
+
+    async def _wait_to_create(self, cost: int, project: str, client: str) -> bool:
+        late_s = asyncio.get_running_loop().time() + _WAIT_MAX_S
+        return await self._wait(self._clients, cost, project, client, late_s)
 
     async def admit_deletes(self, count: int, project: str, client: str) -> None:
         """Wait until a batch of deletes may begin. It is never refused."""

@@ -253,6 +253,7 @@ class ControlNode:
             is_metered=True,
         )
         server.groups.identify = authority.identify_group
+        server.groups.updating = authority.updating
         return server
 
     async def _create_member(

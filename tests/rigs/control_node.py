@@ -43,7 +43,7 @@ from tests.rigs.waiting import WAIT_S, ExpiredWaitError, wait_for
 #: Flags of a control node: with tokens, but without TLS; with an authority that it makes itself.
 CLOSED: Final = "--insecure=false"
 OWN_TLS: Final = "--join-secret=a-secret-that-all-control-nodes-have"
-#: Workers of each control node, whatever the size of this machine. Its flags can name another number.
+#: Workers of each control node, whatever the size of this machine. Its flags can override this.
 _WORKERS: Final = os.environ.get("PRISM_TEST_WORKERS", "0")
 STALE: Final = sandbox_pb2.CONSISTENCY_STALE
 #: The methods of the API for clients, by their names.

@@ -206,6 +206,11 @@ class Authority:
             return None
         return GroupIdentity(proof.caller, functools.partial(self._watch, proof))
 
+    def updating(self) -> asyncio.Task[None] | None:
+        """Return a confirmation of the tokens if calls must wait for one. It may fail."""
+        table = self._table()
+        return self._start_confirming() if table is not None and self._needs_confirmation(table) else None
+
     def _needs_confirmation(self, table: TokenTable) -> bool:
         is_stale = time.monotonic() - self._confirmed_s > TRUST_S
         return is_stale and (table.required or not self._is_open)

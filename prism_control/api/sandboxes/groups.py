@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.errors import OverloadedError, PrismError
+from prism_contract.errors import PrismError
 from prism_control.api.sandboxes.batches import create_commands
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, delete_command
 from prism_control.calls import validation
@@ -28,7 +28,7 @@ from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.relay.groups import GroupedCall
 
 #: Calls that wait longer than this, or than half their time, go on alone.
-_WAIT_MAX_S: Final = 1.0
+_WAIT_MAX_S: Final = 5.0
 _STARTING: Final = (SandboxState.SCHEDULED, SandboxState.STARTING)
 
 #: See `Batcher.submit_each`.
@@ -91,9 +91,7 @@ class SandboxGroups:
         api = self._api
         if not (calls := self._keep(calls, self._is_plain_create)):
             return
-        try:
-            await api.admission.admit_creates(len(calls), current_project(), caller.client.get())
-        except OverloadedError:
+        if not await api.admission.admit_group(len(calls), current_project(), caller.client.get()):
             for call in calls:
                 call.refuse(api.admission.refusal())  # each gets its own time to retry
             return

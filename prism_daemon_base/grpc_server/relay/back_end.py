@@ -80,7 +80,9 @@ class BackEnd:
             return
         request = Request(frame.method, frame.metadata, frame.encoding, is_grpc=True)
         deadline_s = None if frame.timeout_s is None else self._loop.time() + frame.timeout_s
-        is_grouped = frame.is_complete and self._groups.accepts(frame.method, frame.message)
+        # The memory of anonymous clients is counted byte by byte, which groups do not do.
+        may_group = frame.is_complete and not connection.is_anonymous
+        is_grouped = may_group and self._groups.accepts(frame.method, frame.message)
         call = (GroupedCall if is_grouped else ServerCall)(
             connection, frame.call, request, deadline_s, clients.message_bytes_max, frame.is_held
         )

@@ -126,6 +126,7 @@ class CallGroups:
     Attributes:
         methods: By "/package.Service/Method".
         identify: Checks the caller of a group.
+        updating: Returns work after which `identify` can decide again; None if it can now.
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class CallGroups:
     ) -> None:
         self.methods: dict[str, GroupMethod] = {}
         self.identify: IdentifyGroup = lambda _method, _credentials: None
+        self.updating: Callable[[], asyncio.Future[None] | None] = lambda: None
         self._clients = clients
         self._metrics = metrics
         self._limiter = limiter
@@ -154,7 +156,7 @@ class CallGroups:
     def add(self, call: ServerCall) -> None:
         """Start a call, together with those that arrive in the same iteration of the loop."""
         if not self._arrived:
-            asyncio.get_running_loop().call_soon(self._start, context=contextvars.Context())
+            asyncio.get_running_loop().call_soon(self._start_arrived, context=contextvars.Context())
         self._arrived.append(call)
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -164,9 +166,17 @@ class CallGroups:
         task.add_done_callback(self._clients.tasks.discard)
         return task
 
-    def _start(self) -> None:
+    def _start_arrived(self) -> None:
         arrived = self._arrived
         self._arrived = []
+        if any(isinstance(it, GroupedCall) for it in arrived) and (update := self.updating()):
+            # Single calls would wait for it too. But their higher cost would delay the next update.
+            grouped: list[ServerCall] = [it for it in arrived if isinstance(it, GroupedCall)]
+            update.add_done_callback(lambda _: self._start(grouped))
+            arrived = [it for it in arrived if not isinstance(it, GroupedCall)]
+        self._start(arrived)
+
+    def _start(self, arrived: list[ServerCall]) -> None:
         identities: dict[tuple[str, Metadata], GroupIdentity | None] = {}
         groups: dict[tuple[str, Caller, str], list[GroupedCall]] = {}
         singles = []
@@ -211,7 +221,6 @@ class CallGroups:
         call.groups = self
         call.began_s = time.perf_counter()
         call.add_done_callback(self._end)
-        call.admit_client()
         identity.watch(call)
         if self._audit is not None:
             _set_caller(call, identity.caller)
