@@ -34,7 +34,6 @@ from tests.rigs.cluster import Cluster
 from tests.rigs.control_node import CLOSED, ControlNode
 from tests.rigs.ports import free_port
 from tests.rigs.proxies import start_proxy
-from tests.rigs.waiting import wait_for
 
 #: A sixth of a core. The period is short, so that a process never waits long for its next turn.
 QUOTA_US: Final = 2000
@@ -42,7 +41,7 @@ PERIOD_US: Final = 12_000
 AGENTS: Final = 20
 #: They divide evenly among one to four workers or control nodes.
 CONNECTIONS: Final = 12
-IN_FLIGHT: Final = int(os.environ.get("IF", 240))
+IN_FLIGHT: Final = 2400
 #: An imitated core is six times as slow, so a burst on it may take six times as long before it
 #: counts as an overload.
 PRELUDE: Final = f"""
@@ -54,6 +53,14 @@ TIMEOUT_S: Final = 60.0
 CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
 
 
+class Load(NamedTuple):
+    """The number of creates, of the connections that share them, and of calls at a time."""
+
+    creates: int
+    connections: int
+    in_flight: int
+
+
 class Case(NamedTuple):
     """Where the creates arrive ("leader", "follower" or "haproxy"), and each node's workers."""
 
@@ -62,9 +69,9 @@ class Case(NamedTuple):
 
 
 CASES: Final = (
-    *(Case("leader", workers) for workers in (0, 4)),
+    *(Case("leader", workers) for workers in (0, 1, 2, 4)),
     Case("follower", 0),
-    *(Case("haproxy", workers) for workers in (0,)),
+    *(Case("haproxy", workers) for workers in (0, 1)),
 )
 
 
@@ -120,14 +127,15 @@ def _endpoint(kind: str, cluster: Cluster, directory: Path) -> Iterator[str]:
             proxy.kill()
 
 
-async def _create(target: LocalTarget, address: str, count: int, connections: int) -> list[str]:
+async def _create(target: LocalTarget, address: str, load: Load) -> list[str]:
     """Create sandboxes with a call each, and return their ids. A failed call ends the run."""
     request = make_request("host", target.options("fake"))
     request.wait_until = pb.WAIT_UNTIL_READY
     metadata = (("authorization", f"Bearer {target.config.token}"),)
     options = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
+    request_prefix = os.urandom(8).hex()
     ids: list[str] = []
-    numbers = iter(range(count))
+    numbers = iter(range(load.creates))
 
     async def connect_and_create() -> None:
         async with open_channel(address, options=options) as channel:
@@ -140,45 +148,44 @@ async def _create(target: LocalTarget, address: str, count: int, connections: in
                 assert sandbox.state == pb.SANDBOX_STATE_READY
                 ids.append(sandbox.id)
 
-            await run_concurrently(numbers, IN_FLIGHT // connections, create)
+            await run_concurrently(numbers, load.in_flight // load.connections, create)
 
-    request_prefix = os.urandom(8).hex()
-    await asyncio.gather(*(connect_and_create() for _ in range(connections)))
+    await asyncio.gather(*(connect_and_create() for _ in range(load.connections)))
     return ids
 
 
-def measure(case: Case, count: int, connections: int, *, is_limited: bool) -> dict[str, float]:
+def measure(case: Case, load: Load, *, is_limited: bool) -> dict[str, float]:
     """Run one case in a new cluster."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        Cluster(Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE) as cluster,
+        Cluster(
+            Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE
+        ) as cluster,
     ):
-        for node in cluster.nodes:
-            wait_for("workers", lambda it=node: it.metric("prism_api_workers") == case.workers)
         with (
             contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
             _endpoint(case.endpoint, cluster, Path(directory)) as address,
         ):
             agents.wait_connected()
             with contextlib.closing(LocalTarget(cluster, agents)) as target:
-                run(_create(target, address, IN_FLIGHT, connections))
+                run(_create(target, address, load._replace(creates=load.in_flight)))
                 target.remove_run()
                 leader, *workers = _processes(cluster.leader())
                 everything = [it for node in cluster.nodes for it in _processes(node)]
                 with limited(everything if is_limited else []):
                     before_s = {it: _main_thread_s(it) for it in everything}
                     began_s = time.perf_counter()
-                    ids = run(_create(target, address, count, connections))
+                    ids = run(_create(target, address, load))
                     took_s = time.perf_counter() - began_s
                     used_s = {it: _main_thread_s(it) - before_s[it] for it in everything}
                 memory = [it.memory_full_info().uss for it in workers]
                 errors = target.count_errors(ids)
                 assert not any(errors.values()), errors
     return {
-        "created_per_s": count / took_s,
-        "leader_ms": 1e3 * used_s[leader] / count,
+        "created_per_s": load.creates / took_s,
+        "leader_ms": 1e3 * used_s[leader] / load.creates,
         "leader_share": used_s[leader] / took_s * (PERIOD_US / QUOTA_US if is_limited else 1),
-        "all_ms": 1e3 * sum(used_s.values()) / count,
+        "all_ms": 1e3 * sum(used_s.values()) / load.creates,
         "worker_mb": max(memory, default=0) / 1e6,
     }
 
@@ -188,16 +195,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--creates", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--connections", type=int, default=CONNECTIONS, help=f"up to {IN_FLIGHT}")
+    parser.add_argument("--connections", type=int, default=CONNECTIONS)
+    parser.add_argument("--in-flight", type=int, default=IN_FLIGHT, help="calls at a time")
     parser.add_argument("--no-quota", action="store_true", help="for a machine with 16 cores")
     parser.add_argument("--output", type=Path, help="a file for the results, in JSON")
     flags = parser.parse_args()
+    load = Load(flags.creates, flags.connections, flags.in_flight)
     rounds: dict[Case, list[dict[str, float]]] = {case: [] for case in CASES}
     for number in range(flags.rounds):
         for case, results in rounds.items():
-            results.append(
-                measure(case, flags.creates, flags.connections, is_limited=not flags.no_quota)
-            )
+            results.append(measure(case, load, is_limited=not flags.no_quota))
             figures = ", ".join(f"{key} {value:.3f}" for key, value in results[-1].items())
             print(f"round {number + 1}: {case.endpoint}, {case.workers}: {figures}", flush=True)
     samples = []

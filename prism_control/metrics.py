@@ -80,6 +80,12 @@ class BatcherMetrics:
             buckets=_SIZE_BUCKETS,
             registry=registry,
         )
+        self.group_size = Histogram(
+            "prism_batcher_group_size",
+            "Single creates or deletes from workers and followers that the leader served together.",
+            buckets=_SIZE_BUCKETS,
+            registry=registry,
+        )
         self.rejected = Counter(
             "prism_batcher_rejected_total",
             "Requests refused because their queue or the leader's disk was full.",

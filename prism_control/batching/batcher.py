@@ -299,6 +299,7 @@ class Batcher:
         Args:
             group: For each: the command, its approximate encoded size in bytes, and the client.
         """
+        self._metrics.group_size.observe(len(group))
         loop = asyncio.get_running_loop()
         futures: list[asyncio.Future[Result]] = [loop.create_future() for _ in group]
         by_client: dict[str, list[PendingRequest]] = {}

@@ -257,8 +257,12 @@ class ControlNode:
         return status == 200 and text.startswith(f"{self.name} leads")
 
     def wait_ready(self, timeout_s: float = WAIT_S) -> str:
-        """Wait until /readyz answers 200, and return its text."""
-        return self.wait_readyz(200, "", timeout_s)
+        """Wait until /readyz answers 200 and all workers run. Return the text of /readyz."""
+        text = self.wait_readyz(200, "", timeout_s)
+        given = (it.partition("=")[2] for it in self.flags if it.startswith("--api-workers="))
+        if self.code == ROOT and (count := int(next(given, _WORKERS))):
+            wait_for("workers", lambda: self.metric("prism_api_workers") == count, timeout_s)
+        return text
 
     def wait_readyz(self, status: int, pattern: str, timeout_s: float = WAIT_S) -> str:
         """Wait until /readyz answers this status and a text that matches the pattern."""

@@ -34,6 +34,7 @@ class Leader(Driver):
 
     leads = True
     leader_api_address = ""
+    leader_raft_address = ""
 
     def __init__(self, pool: ChannelPool | None = None) -> None:
         self.changed = Notifier()

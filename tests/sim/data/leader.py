@@ -112,6 +112,7 @@ class Leader(Process):
     """One process of a control node. `on_apply` is called after each command."""
 
     leader_api_address = ""
+    leader_raft_address = ""
 
     def __init__(
         self, machine: Machine, copies: int, delays: ArchiveDelays, on_apply: Callable[[Any], None]

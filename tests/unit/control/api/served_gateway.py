@@ -16,6 +16,7 @@ from tests.unit.control.sessions import Control
 class View:
     leads = True
     leader_api_address = ""
+    leader_raft_address = ""
     changed = Notifier()
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from prism.raft.v1.forward_pb2_grpc import add_ForwardServiceServicer_to_server
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
@@ -19,12 +20,13 @@ from prism_contract.errors import (
     OutcomeUnknownError,
     PrismError,
     QueueFullError,
-    TooManyCallsError,
 )
 from prism_contract.rpc.channels import ChannelPool
-from prism_control.calls import forward, shared_channels
+from prism_control.calls import forward
 from prism_control.calls.forward import FORWARDED, Forwarder
+from prism_control.transport.forwarding import ForwardServicer
 from prism_daemon_base import caller
+from prism_daemon_base.grpc_server.relay import frames
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.notifier import Notifier
 from tests.rigs.rpc_servers import serving
@@ -43,6 +45,7 @@ class Node(sandbox_pb2_grpc.SandboxServiceServicer):
     """Serves creates with the outcomes that the test gives it. The last one is repeated."""
 
     server: RpcServer
+    raft: RpcServer
 
     def __init__(self, *outcomes: Outcome) -> None:
         self._outcomes = list(outcomes)
@@ -66,10 +69,11 @@ class Member:
     def __init__(self, stack: AsyncExitStack) -> None:
         self.leads = False
         self.leader_api_address = ""
+        self.leader_raft_address = ""
         self.changed = Notifier()
         self._stack = stack
-        self._pool = ChannelPool()
-        stack.push_async_callback(self._pool.close)
+        self._forwarder = Forwarder(self, ChannelPool())
+        stack.push_async_callback(self._forwarder.close)
         self._here = Node(HERE)
 
     def lead(self, *outcomes: Outcome) -> None:
@@ -82,18 +86,24 @@ class Member:
         node = Node(*outcomes)
         add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
         node.server = await self._stack.enter_async_context(serving(add, node))
+        raft = serving(add_ForwardServiceServicer_to_server, ForwardServicer(node.server))
+        node.raft = await self._stack.enter_async_context(raft)
         self.leads = False
+        self.leader_raft_address = str(node.raft.address)
         self.leader_api_address = str(node.server.address)
         self.changed.notify()
         return node
 
-    def call(self, timeout_s: float = 60, metadata: Any = ()) -> asyncio.Task[pb.Sandbox]:
+    def call(
+        self, timeout_s: float = 60, metadata: Any = (), request_id: str = "r1", begun: Any = None
+    ) -> asyncio.Task[pb.Sandbox]:
         async def call() -> pb.Sandbox:
             context = Mock(time_remaining=lambda: timeout_s, invocation_metadata=lambda: metadata)
-            answer = await Forwarder(self, self._pool).call(
-                pb.CreateSandboxRequest(request_id="r1"),
+            answer = await self._forwarder.call(
+                pb.CreateSandboxRequest(request_id=request_id),
                 context,
                 lambda *given: self._here.CreateSandbox(*given),
+                begun=begun,
             )
             return pb.Sandbox.FromString(answer) if isinstance(answer, bytes) else answer
 
@@ -177,7 +187,7 @@ async def test_lost_connection_or_deadline_is_an_unknown_outcome(
     call = member.call()
     await leader.reached.wait()
     member.leader_api_address = ""
-    await leader.server.stop(0)
+    await leader.raft.stop(0)
     with pytest.raises(OutcomeUnknownError):
         await call
     member.lead(hang)
@@ -201,26 +211,54 @@ async def test_former_leader_has_a_moment_to_answer_after_an_election(
     assert await call == (REMOTE if answers else HERE)
 
 
-async def test_one_project_leaves_room_for_others_on_the_connection_to_the_leader(
+async def test_calls_share_messages_and_keep_their_own_ends(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_daemon_base.grpc_server.connection._CALLS_MAX", 5)
-    monkeypatch.setattr(shared_channels, "_CALLS_MAX", 4)
-    leader = await member.follow(REMOTE, hang)
-    assert await member.call() == REMOTE
-    calls = [member.call() for _ in range(6)]
-    for refused in calls[3:]:
-        with pytest.raises(TooManyCallsError, match="the project default already has 3 calls"):
-            await asyncio.wait_for(refused, 5)
-    caller.identity.set(caller.Caller(project="other"))
-    calls = [*calls[:3], member.call()]
-    async with asyncio.timeout(5):
-        while len(leader.calls) < 5:
-            leader.reached.clear()
-            await leader.reached.wait()
-    for call in calls:
-        call.cancel()
-    await asyncio.wait(calls)
+    messages = Mock(wraps=frames.decode_for_back_end)
+    monkeypatch.setattr(frames, "decode_for_back_end", messages)
+    cancelled = asyncio.Event()
+
+    async def until_cancelled() -> pb.Sandbox:
+        try:
+            return await hang()
+        finally:
+            cancelled.set()
+
+    leader = await member.follow(until_cancelled, QueueFullError("full"), REMOTE)
+    hanging, refused, *others = (member.call() for _ in range(500))
+    assert await asyncio.gather(*others) == [REMOTE] * 498
+    assert messages.call_count == 1
+    with pytest.raises(PrismError, match="full"):
+        await refused
+    hanging.cancel()
+    await asyncio.wait_for(cancelled.wait(), 10)
+    assert len(leader.calls) == 500
+
+
+async def test_small_calls_overtake_large_ones_on_the_way_to_the_leader(member: Member) -> None:
+    leader = await member.follow(REMOTE)
+    large = [member.call(request_id="x" * 900_000) for _ in range(8)]
+    await asyncio.gather(*large, member.call())
+    assert [each[0] for each in leader.calls].index("r1") == 1
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_nothing_was_done_if_the_leader_was_never_reached(member: Member) -> None:
+    leader = await member.follow(REMOTE)
+    await leader.raft.stop(0)
+    with pytest.raises(NoLeaderError):
+        await member.call()
+
+
+async def test_an_attempt_that_a_former_leader_has_begun_may_still_be_committed(
+    member: Member,
+) -> None:
+    async def begun(*_: object) -> pb.Sandbox:
+        raise OutcomeUnknownError("leadership was lost")
+
+    await member.follow(QueueFullError("full"))
+    with pytest.raises(OutcomeUnknownError):
+        await member.call(begun=begun)
 
 
 def test_a_repeated_delete_accepts_only_that_the_object_is_gone() -> None:
