@@ -145,7 +145,7 @@ explore: install-dev ## Check the gate of restorable sandboxes in all orders of 
 	$(BIN)/python -m tests.sim.gate
 
 nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
-	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS) --seed $(SEED)
+	$(BIN)/python -m tests.nemesis.run --members 3 --workers 2 --seconds $(SECONDS) --seed $(SEED)
 	$(BIN)/python -m tests.nemesis.run --members 5 --seconds $(SECONDS) --seed $(SEED)
 
 chaos: install-dev ## Check the failure contract on a real cluster, as root: make chaos ONLY=leader.

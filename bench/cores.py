@@ -4,7 +4,7 @@ A small machine cannot show this directly. So each process of each `prismd` gets
 quota, which imitates a core of its own. The load and the simulated agents get the rest.
 
 python -m bench.cores --output cores.json
-python bench/scale/plot.py cores.json docs/images/cores.svg
+python bench/scale/plot.py cores.json docs/images/scale-cores.svg
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Draws the samples of `bench.scale.cluster` or `bench.scale.regions`.
+"""Draws the samples of `bench.scale.cluster`, `bench.scale.regions` or `bench.cores`.
 
 pip install matplotlib
 python bench/scale/plot.py regions.json regions.svg
@@ -53,6 +53,8 @@ def draw(results: dict[str, Any]) -> Figure:
     """Return a figure with a panel for each subject."""
     benchmark = results["benchmark"]
     samples = results["samples"]
+    if benchmark == "cores":
+        return draw_cores(samples)
     key, label = X_AXES[benchmark]
     x = [each[key] for each in samples]
     figure = Figure(figsize=(11, 6), layout="constrained")
@@ -68,6 +70,23 @@ def draw(results: dict[str, Any]) -> Figure:
         axes.spines[["top", "right"]].set_visible(False)
         if len(lines) > 1:
             axes.legend(frameon=False, fontsize="small")
+    return figure
+
+
+def draw_cores(samples: list[dict[str, Any]]) -> Figure:
+    """Return the rate of creates by the cores of each control node: one, and one for each worker."""
+    figure = Figure(figsize=(7, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for endpoint, text in (("leader", "calls to the leader"), ("haproxy", "HAProxy, three nodes")):
+        own = [each for each in samples if each["endpoint"] == endpoint]
+        x = [1 + each["workers"] for each in own]
+        axes.plot(x, [each["created_per_s"] for each in own], "o-", label=text)
+    axes.set_title("Single creates per second until READY", loc="left", fontsize="medium")
+    axes.set(xlabel="imitated cores of each control node (a sixth of a real one)")
+    axes.set(xticks=range(1, 6), ylim=(0, 1.1 * axes.get_ylim()[1]))
+    axes.grid(alpha=0.3)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False, fontsize="small", loc="lower right")
     return figure
 
 

@@ -28,6 +28,7 @@ COMBINED = {
 }
 #: Calls whose name has another noun than the one in front of the command, or none.
 OTHER_NOUN = {
+    "node grant": "CreateNodeGrant",
     "sandbox exec": "Exec",
     "sandbox execs": "ListExecs",
     "sandbox connections": "ListConnections",

@@ -21,7 +21,7 @@ from typing import Final
 from tests.nemesis.clients import History
 from tests.nemesis.rounds import run_fault
 from tests.rigs.cluster import Cluster
-from tests.rigs.faults import FAULTS, Fault
+from tests.rigs.faults import FAULTS, Fault, kill_workers
 from tests.rigs.hosts import Hosts
 from tests.rigs.network import enter_namespaces
 
@@ -31,7 +31,7 @@ HEALED_MAX_S: Final = 5.0
 
 
 async def run_faults(
-    cluster: Cluster, seconds: float, rng: random.Random
+    cluster: Cluster, faults: list[Fault], seconds: float, rng: random.Random
 ) -> tuple[History, list[float], list[str]]:
     """Run clients and inject one fault after another.
 
@@ -49,7 +49,7 @@ async def run_faults(
         number += 1
         if not remaining:
             # Every fault occurs once before any occurs again.
-            remaining = rng.sample(FAULTS, len(FAULTS))
+            remaining = rng.sample(faults, len(faults))
         result = await run_fault(
             cluster, remaining.pop(), history, f"r{number:04}", rng, rng.uniform(*FAULT_S)
         )
@@ -83,15 +83,18 @@ def main() -> int:
     """Run the command line. Return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--members", type=int, choices=(3, 5), default=3)
+    parser.add_argument("--workers", type=int, default=0, help="of each control node")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     enter_namespaces("tests.nemesis.run")
     rng = random.Random(arguments.seed)
+    faults = [it for it in FAULTS if arguments.workers or it is not kill_workers]
     with tempfile.TemporaryDirectory(prefix="prism-nemesis-") as scratch:
         path = Path(scratch)
-        with Hosts(path) as hosts, Cluster(path, arguments.members, hosts=hosts) as cluster:
-            work = run_faults(cluster, arguments.seconds, rng)
+        flag = f"--api-workers={arguments.workers}"
+        with Hosts(path) as hosts, Cluster(path, arguments.members, flag, hosts=hosts) as cluster:
+            work = run_faults(cluster, faults, arguments.seconds, rng)
             history, healings, ineffective = asyncio.run(work)
         bad = check(history)
         crashed = [node for node in cluster.nodes if "Traceback" in node.log]

@@ -131,6 +131,19 @@ def kill_all(cluster: Cluster, rng: random.Random) -> ActiveFault:
     return kill(*cluster.nodes, role="all nodes")
 
 
+def kill_workers(cluster: Cluster, rng: random.Random) -> ActiveFault:
+    """Kill the API workers of all control nodes, which replace them by themselves."""
+    cluster.wait_ready()
+    lost = "prism_api_workers_lost_total"
+    before = {node: node.metric(lost) for node in cluster.running}
+    for node in before:
+        for worker in node.workers():
+            worker.kill()
+    return ActiveFault(
+        "kill -9 of all workers", lambda: all(it.metric(lost) > before[it] for it in before)
+    )
+
+
 def restart(victim: ControlNode) -> None:
     """End a control node with SIGTERM, and start it again. Do not wait until it is ready."""
     status = victim.stop(START_TIMEOUT_S)
@@ -302,6 +315,7 @@ FAULTS: Final[tuple[Fault, ...]] = (
     kill_leader,
     kill_random,
     kill_all,
+    kill_workers,
     pause_leader,
     isolate_leader,
     block_packets_to_leader,

@@ -19,6 +19,7 @@ from prism.node.v1 import node_pb2
 from prism_client import NotFoundError, PrismError
 from tests.rigs import faults
 from tests.rigs.hosts import START_TIMEOUT_S
+from tests.rigs.waiting import wait_for
 from tests.soak.alerts import Alerts
 from tests.soak.journal import Journal
 from tests.soak.testbed import Testbed
@@ -148,6 +149,14 @@ async def prismd_restarted(testbed: Testbed, index: int) -> AsyncIterator[Expect
 
 
 @asynccontextmanager
+async def workers_killed(testbed: Testbed, _: int) -> AsyncIterator[Expected]:
+    active = await asyncio.to_thread(faults.kill_workers, testbed.cluster, random.Random(0))
+    await asyncio.to_thread(wait_for, "the loss of the workers", active.had_effect)
+    await asyncio.to_thread(testbed.cluster.wait_ready)
+    yield {}
+
+
+@asynccontextmanager
 async def store_away(testbed: Testbed, _: int) -> AsyncIterator[Expected]:
     assert testbed.store
     testbed.store.fault = "away"
@@ -199,6 +208,7 @@ def plan_round(source: random.Random, has_store: bool, is_long: bool) -> list[li
     second += brief(node_drained, 0, 3), brief(agent_killed, 3), lasting(agent_restarted, 3)
     control = [lasting(leader_killed, 1, 2), lasting(leader_frozen, 0, 1, 2)]
     control += lasting(prismd_restarted, 1), lasting(prismd_restarted, 2)
+    control.append(lasting(workers_killed, 0))
     store = [lasting(store_away, 0), lasting(store_slow, 0)]
     if is_long:
         first += (brief(it, 1, 2) for it in (node_killed, node_frozen, node_drained, agent_killed))

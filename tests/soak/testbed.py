@@ -79,7 +79,7 @@ class Testbed:
         self._installs[index] += 1
         request = join_pb2.CreateJoinTokenRequest()
         token = await self.call(lambda it: it.joining.CreateJoinToken, request)
-        flags = [f"--join-token={token.secret}"]
+        flags = [f"--join-token={token.secret}", f"--zone=z{index % 3}"]
         if self.store:
             flags.append(f"--object-store={self.store.url}")
         if self._is_full:
@@ -177,6 +177,7 @@ async def run_testbed(
         f"--archive-delay={hour_s // 2}",
         f"--cleanup-delay={hour_s}",
         "--copies=2",
+        "--api-workers=1",
         f"--snapshot-entries={25 * hour_s}",
     )
     prelude = f"from {daemons.__name__} import prepare_control_node; prepare_control_node()"
@@ -184,6 +185,8 @@ async def run_testbed(
         hosts = stack.enter_context(Hosts(directory, _CONTROL_DISK_BYTES))
         store = _start_store(stack) if has_store else None
         cluster = Cluster(directory, 3, *flags, prelude=prelude, hosts=hosts)
+        for index, node in enumerate(cluster.nodes):
+            node.flags += (f"--zone=z{index}",)
         await stack.enter_async_context(cluster)
         testbed = Testbed(cluster, store, is_full)
         stack.push_async_callback(testbed.close)

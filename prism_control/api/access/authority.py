@@ -209,7 +209,11 @@ class Authority:
     def updating(self) -> asyncio.Task[None] | None:
         """Return a confirmation of the tokens if calls must wait for one. It may fail."""
         table = self._table()
-        return self._start_confirming() if table is not None and self._needs_confirmation(table) else None
+        return (
+            self._start_confirming()
+            if table is not None and self._needs_confirmation(table)
+            else None
+        )
 
     def _needs_confirmation(self, table: TokenTable) -> bool:
         is_stale = time.monotonic() - self._confirmed_s > TRUST_S

@@ -10,7 +10,7 @@ from tests.rigs.leader import Leader
 
 def test_calls_without_a_token_need_the_certificate_of_an_agent() -> None:
     server = Mock(audit=None)
-    add_services(server, Leader().api, *(Mock() for _ in range(9)))
+    add_services(server, Leader().api, *(Mock() for _ in range(10)))
     roles = {call.args[0].__name__: call.args[2:] for call in server.add.call_args_list}
     for path in rules.AGENTS:
         service = path.split("/")[1].rpartition(".")[2]

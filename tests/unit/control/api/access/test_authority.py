@@ -29,7 +29,7 @@ FORWARD_PORT = "/prism.sandbox.v1.SandboxService/ForwardPort"
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
 SANDBOX = f"sb-{'0' * 20}"
 
-CALL = Mock(peer=lambda: "ipv4:10.0.0.1:5")
+CALL = Mock(peer=lambda: "ipv4:10.0.0.1:5", auth_context=dict)
 
 
 class Bench:
