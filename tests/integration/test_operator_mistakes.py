@@ -17,6 +17,9 @@ AGENT_FLAGS = "--runtime=namespaces --zram=false --disk=4096Gi"
 WITH_AGENT = shlex.quote(f"--agent-flags={AGENT_FLAGS}")
 FAKE_AGENT = "--agent-flags=--runtime=fake"
 DAY_S = 86_400
+#: The addresses that `machines` gives to the two machines after the control node.
+FIRST = "10.214.0.2"
+SECOND = "10.214.0.3"
 
 
 def listed(machine: Machine, what: str) -> dict[str, dict[str, str]]:
@@ -49,15 +52,15 @@ def test_a_copy_of_an_agents_data_does_not_start(tmp_path: Path) -> None:
 
         assert second.start(line).wait(WAIT_S) != 0
         refusal = second.log.read_text()
-        assert f"{first.address}:7117" in refusal
-        assert f"{second.address}:7117" in refusal
+        assert f"{FIRST}:7117" in refusal
+        assert f"{SECOND}:7117" in refusal
         assert "--take-over" in refusal
         assert "has opened another session" not in first.log.read_text()
 
         # Neither a stopped original nor its address makes the copy the node.
         original.terminate()
         original.wait(WAIT_S)
-        assert second.start(f"{line} --advertise={first.address}").wait(WAIT_S) != 0
+        assert second.start(f"{line} --advertise={FIRST}").wait(WAIT_S) != 0
 
         # The original comes back at once, also with another address.
         first.run("ip address add 10.214.0.99/24 dev eth0")
@@ -78,14 +81,14 @@ def test_a_moved_disk_takes_over_its_node_only_after_the_loss(tmp_path: Path) ->
         copy_agent_data(first, second)
         second.run("prism-agent --take-over")
         second.start(line)
-        second.wait_for_log(f"{first.address}:7117, which is READY")
+        second.wait_for_log(f"{FIRST}:7117, which is READY")
 
         first.switch_off()
         second.wait_for_log("which is SUSPECT")
         second.wait_ready()
         first.run("ip link set eth0 up")
-        first.wait_for_log(f"runs at {second.address}:7117")
-        assert listed(control, "node")["worker"]["address"] == f"{second.address}:7117"
+        first.wait_for_log(f"runs at {SECOND}:7117")
+        assert listed(control, "node")["worker"]["address"] == f"{SECOND}:7117"
 
 
 @pytest.mark.parametrize("access", ["", "--insecure"])
