@@ -89,6 +89,8 @@ class Home:
         """
         try:
             place = _find_place(self._directory, address)
+            # A clone of a file system has the same id and the same inodes, but another device.
+            device = (self._directory / "lock").stat().st_dev
             record = self._read()
             if record.place is not None and not place.continues(record.place):
                 raise StartupError(
@@ -104,7 +106,8 @@ class Home:
                 f"--take-over --data-dir={self._directory}` once"
             ) from None
         self._record = replace(record, place=place)
-        self.lock_id = hashlib.sha256(f"{place.boot_id} {place.lock}".encode()).hexdigest()[:32]
+        held_lock = f"{place.boot_id} {device} {place.lock}"
+        self.lock_id = hashlib.sha256(held_lock.encode()).hexdigest()[:32]
         try:
             if self._record != record:
                 self._write()

@@ -1,5 +1,6 @@
 """Home: which changes of a machine make its data directory a copy."""
 
+import os
 from contextlib import closing
 from pathlib import Path
 
@@ -51,3 +52,17 @@ def test_a_directory_can_be_renamed_or_get_another_disk(tmp_path: Path) -> None:
     assert enter(path, "first", {"uuid"}).lock_id == before.lock_id
     (path / "lock").rename(tmp_path / "lock of the old disk")
     assert enter(path, "first", {"uuid"}).id == before.id
+
+
+def test_a_clone_of_the_file_system_on_one_machine_has_another_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = enter(tmp_path, "first", {"uuid"})
+    stat = Path.stat
+
+    def on_other_device(path: Path, *, follow_symlinks: bool = True) -> os.stat_result:
+        mode, inode, device, *rest = stat(path, follow_symlinks=follow_symlinks)
+        return os.stat_result((mode, inode, device + 1, *rest))
+
+    monkeypatch.setattr(Path, "stat", on_other_device)
+    assert enter(tmp_path, "first", {"uuid"}).lock_id != before.lock_id
