@@ -52,8 +52,11 @@ async def remove_member(
         member = members.find(request.control_node)
     except NotFoundError:
         member = None
-    node = machine().node(request.control_node if member is None else member.name)
-    if node is None or node.label(CONTROL_NODE_LABEL) is None or request.keep_node:
+    name = request.control_node if member is None else member.name
+    node = machine().node(name)
+    # The lookup also accepts the id of a node, whose control node may still be a member.
+    is_own = node is not None and node.name == name and node.label(CONTROL_NODE_LABEL) is not None
+    if node is None or not is_own or request.keep_node:
         await members.remove(request.control_node)
         return
     if not request.force:
@@ -74,7 +77,8 @@ def _check_empty(machine: Machine, node: NodeRow, outcome: str) -> None:
     """Refuse the removal of a node that has sandboxes, or the only copy of anything."""
     facts = []
     is_lost = node.state is NodeState.LOST
-    if names := sorted(row.name for row in machine.sandboxes_on(node.id)):
+    rows = (*machine.sandboxes_on(node.id), *machine.lost_on(node.id))
+    if names := sorted(row.name for row in rows):
         more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
         facts.append(f"sandboxes ({', '.join(names[:_NAMES_MAX])}{more})")
     if only_copies := machine.only_copies().on(node):

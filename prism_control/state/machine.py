@@ -326,6 +326,11 @@ class Machine:
         """Return the sandboxes that are placed on a node, in the order of creation."""
         return self._tables.placed_on(node_id)
 
+    def lost_on(self, node_id: str) -> list[SandboxRow]:
+        """Return the LOST sandboxes that continue if a node returns with them, in any order."""
+        rows = (self._tables.sandboxes[key] for key in self._tables.by_state[SandboxState.LOST])
+        return [row for row in rows if row.node_id == node_id]
+
     def allocated(self, node_id: str) -> ResourceAmounts:
         """Return the resources that are allocated to the sandboxes of a node."""
         return self._tables.placed.allocated(node_id)
