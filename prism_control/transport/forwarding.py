@@ -18,13 +18,14 @@ import grpc
 import grpc.aio
 from prism.raft.v1 import forward_pb2, forward_pb2_grpc
 
-from prism_contract.errors import NoLeaderError, OutcomeUnknownError, PrismError
+from prism_contract.errors import NoLeaderError, OutcomeUnknownError, PrismError, TooManyCallsError
 from prism_contract.limits import MIB
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_daemon_base.grpc_server import headers
 from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.connection import TOO_MANY_CALLS
 from prism_daemon_base.grpc_server.outgoing_stream import OutgoingStream, open_stream
 from prism_daemon_base.grpc_server.relay import frames
 from prism_daemon_base.grpc_server.server import RpcServer
@@ -32,8 +33,8 @@ from prism_daemon_base.grpc_server.server import RpcServer
 _METHOD: Final = "/prism.raft.v1.ForwardService/Forward"
 #: A message is full at this size, unless its only frame is larger.
 _MESSAGE_BYTES: Final = 1 * MIB
-#: What a frame needs besides its request or its response: a little more than usual metadata.
-_FRAME_BYTES: Final = 512
+#: What a frame needs besides its request, its response, its metadata or its trailers.
+_FRAME_BYTES: Final = 128
 #: Retry hint for clients.
 _RETRY_AFTER_S: Final = 1.0
 #: Codes of errors without ErrorInfo: the leader's server has ended the call.
@@ -88,13 +89,18 @@ def _take_message(unsent: deque[frames.ToFrontEnd]) -> bytes:
     size = 0
     while unsent and size < _MESSAGE_BYTES:
         taken.append(frame := unsent.popleft())
-        size += _FRAME_BYTES + (len(frame.message) if type(frame) is frames.Write else 0)
+        size += _FRAME_BYTES
+        if type(frame) is frames.Write:
+            size += len(frame.message)
+        elif type(frame) is frames.Finish:
+            size += len(frame.trailers)
     return frames.encode(taken)
 
 
 @dataclass(slots=True)
 class _Call:
     begin: frames.Begin
+    size: int
     deadline_s: float
     outcome: asyncio.Future[bytes]
     response: bytes = b""
@@ -136,7 +142,9 @@ class LeaderStream:
         number = next(self._numbers)
         begin = frames.Begin(number, 0, method, metadata, None, request, is_complete=True)
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._unsent[number] = _Call(begin, time.monotonic() + timeout_s, outcome)
+        # Clients choose the metadata, and a message that is too long would end the calls of all.
+        size = _FRAME_BYTES + len(request) + len(frames.encode(metadata))
+        self._unsent[number] = _Call(begin, size, time.monotonic() + timeout_s, outcome)
         self._has_unsent.set()
         try:
             return await outcome
@@ -191,11 +199,10 @@ class LeaderStream:
         now_s = time.monotonic()
         left = _MESSAGE_BYTES
         for position, (number, call) in enumerate(tuple(self._unsent.items())):
-            size = _FRAME_BYTES + len(call.begin.message or b"")
-            if position and size > left:
+            if position and call.size > left:
                 continue
             # The oldest call always goes, and leaves room for small ones.
-            left -= min(size, _MESSAGE_BYTES // 2)
+            left -= min(call.size, _MESSAGE_BYTES // 2)
             call.begin.timeout_s = max(call.deadline_s - now_s, 0.0)
             taken.append(call.begin)
             self._sent[number] = self._unsent.pop(number)
@@ -215,6 +222,10 @@ class LeaderStream:
 
 
 def _error_in(trailers: bytes) -> PrismError | None:
+    if trailers == TOO_MANY_CALLS:
+        # These trailers have no reason. The forwarder needs one to know that nothing was proposed.
+        text = "too many calls are in progress on the leader: retry later"
+        return TooManyCallsError(text, retry_after_s=_RETRY_AFTER_S)
     status = headers.parse_status(trailers)
     if status is None or status.code is grpc.StatusCode.OK:
         return None

@@ -26,7 +26,7 @@ from prism_control.calls import forward
 from prism_control.calls.forward import FORWARDED, Forwarder
 from prism_control.transport.forwarding import ForwardServicer
 from prism_daemon_base import caller
-from prism_daemon_base.grpc_server.relay import frames
+from prism_daemon_base.grpc_server.relay import back_end, frames
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.notifier import Notifier
 from tests.rigs.rpc_servers import serving
@@ -240,6 +240,27 @@ async def test_small_calls_overtake_large_ones_on_the_way_to_the_leader(member: 
     large = [member.call(request_id="x" * 900_000) for _ in range(8)]
     await asyncio.gather(*large, member.call())
     assert [each[0] for each in leader.calls].index("r1") == 1
+
+
+async def test_calls_with_large_metadata_do_not_break_the_stream(member: Member) -> None:
+    leader = await member.follow(REMOTE)
+    metadata = [(caller.FORWARDED_FOR, "\xff" * 16_000)]
+    calls = [member.call(timeout_s=15, metadata=metadata) for _ in range(1200)]
+    assert await asyncio.gather(member.call(timeout_s=15), *calls) == [REMOTE] * 1201
+    assert len(leader.calls) == 1201
+
+
+async def test_a_full_leader_does_not_hide_an_earlier_attempt(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_and_fill() -> pb.Sandbox:
+        monkeypatch.setattr(back_end, "ALL_CALLS_MAX", 0)
+        raise OutcomeUnknownError("leadership was lost")
+
+    await member.follow(lose_and_fill)
+    with pytest.raises(PrismError) as caught:
+        await member.call()
+    assert caught.value.reason == "OUTCOME_UNKNOWN"
 
 
 @pytest.mark.usefixtures("impatient")
