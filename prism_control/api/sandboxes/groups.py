@@ -39,11 +39,15 @@ _IsReached: TypeAlias = Callable[[Any, SandboxRow], bool | None]
 
 
 class Submitted(NamedTuple):
-    """A command that the batcher has, its result, and the loop time at which it was submitted."""
+    """A command that the batcher has, and its result.
+
+    Attributes:
+        since_s: The loop time at which the wait for its sandbox began; None if it has not begun.
+    """
 
     command: Command
     result: asyncio.Future[Result]
-    time_s: float
+    since_s: float | None
 
 
 class Handlers(NamedTuple):
@@ -95,6 +99,7 @@ class SandboxGroups:
             for call in calls:
                 call.refuse(api.admission.refusal())  # each gets its own time to retry
             return
+        calls = [call for call in calls if not call.is_done]
         commands = await create_commands([call.message for call in calls], api)
         # From here to the batcher, the state does not change.
         machine = api.machine()
@@ -179,13 +184,18 @@ class SandboxGroups:
             call.pending = result
         #: By the id of its sandbox: the positions of the calls that wait.
         waiting: dict[str, list[int]] = {}
+        #: By position: the loop time at which a call began to wait for its sandbox.
+        since_s: dict[int, float] = {}
 
         def leave(position: int) -> None:
             call, command, _ = items[position]
-            self._detach(call, handlers, Submitted(command, results[position], now_s))
+            submitted = Submitted(command, results[position], since_s.get(position))
+            self._detach(call, handlers, submitted)
 
         def must_wait(position: int, sandbox_id: str) -> bool:
             call = items[position][0]
+            if call.is_done:
+                return False
             row = self._api.machine().sandbox_by_id(sandbox_id)
             has_reached = None if row is None else is_reached(call.message, row)
             if row is None or has_reached is None:
@@ -198,11 +208,15 @@ class SandboxGroups:
             for position, result in enumerate(results):
                 if not result.done() and (left_s := end_s - loop.time()) > 0:
                     await asyncio.wait((result,), timeout=left_s)
-                if (sandbox_id := _sandbox_of(result)) is None:
+                call = items[position][0]
+                if (committed := _sandbox_of(result)) is None:
                     leave(position)
-                elif must_wait(position, sandbox_id):
-                    waiting.setdefault(sandbox_id, []).append(position)
-                    changes.add(sandbox_id)
+                elif _ends_at_commit(call.message):
+                    call.respond(encode_row(committed))
+                elif must_wait(position, committed.id):
+                    waiting.setdefault(committed.id, []).append(position)
+                    since_s[position] = loop.time()
+                    changes.add(committed.id)
             while waiting and (changed := await changes.take(end_s)):
                 for sandbox_id in changed:
                     left = [it for it in waiting.pop(sandbox_id, ()) if must_wait(it, sandbox_id)]
@@ -213,12 +227,17 @@ class SandboxGroups:
                 leave(position)
 
 
-def _sandbox_of(result: asyncio.Future[Result]) -> str | None:
-    """Return the id of a command's sandbox, if the command has succeeded."""
+def _sandbox_of(result: asyncio.Future[Result]) -> SandboxRow | None:
+    """Return the sandbox in the result of a command, if the command has succeeded."""
     if not result.done() or result.cancelled() or result.exception() is not None:
         return None
     outcome = result.result()
-    return outcome.sandbox.id if isinstance(outcome, Ok) else None
+    return outcome.sandbox if isinstance(outcome, Ok) else None
+
+
+def _ends_at_commit(request: object) -> bool:
+    """Return whether the answer is the row in the result, and not the latest one."""
+    return isinstance(request, sandbox_pb2.DeleteSandboxRequest) and not request.wait
 
 
 def _is_created(request: sandbox_pb2.CreateSandboxRequest, row: SandboxRow) -> bool | None:
@@ -232,5 +251,5 @@ def _is_created(request: sandbox_pb2.CreateSandboxRequest, row: SandboxRow) -> b
     return False if is_on_its_way and row.wait_reason != NO_SUITABLE_NODE else None
 
 
-def _is_deleted(request: sandbox_pb2.DeleteSandboxRequest, row: SandboxRow) -> bool:
-    return not (request.wait and is_placed(row))
+def _is_deleted(_request: sandbox_pb2.DeleteSandboxRequest, row: SandboxRow) -> bool:
+    return not is_placed(row)

@@ -179,9 +179,8 @@ class SandboxServicer(DataPath):
         self, submitted: Submitted, request: sandbox_pb2.CreateSandboxRequest, left_s: float
     ) -> bytes:
         deadline_s = asyncio.get_running_loop().time() + left_s
-        since_s = submitted.time_s if submitted.result.done() else None
         row = row_of(await submitted.result, submitted.command, self._api.machine())
-        return await self._answer_create(request, row, deadline_s, since_s)
+        return await self._answer_create(request, row, deadline_s, submitted.since_s)
 
     async def _answer_create(
         self,

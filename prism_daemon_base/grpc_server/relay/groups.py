@@ -68,7 +68,7 @@ class GroupedCall(ServerCall):
     """A call in a group. It can end at any `await`: by its client, its deadline or its token.
 
     Attributes:
-        message: The request.
+        message: The request; None after the call has ended.
         client: As `caller.client`.
         pending: Work that is cancelled if the call ends before it.
     """
@@ -237,6 +237,10 @@ class CallGroups:
         self._metrics.count(service, method, call.code(), time.perf_counter() - call.began_s)
         if call.record is not None:
             call.record.end(call.code())
+        # Its group may wait for seconds, and no limit counts this memory any more.
+        call.data = b""
+        call.message = None
+        call.record = None
 
     async def _serve(self, method: str, identity: Caller, calls: list[GroupedCall]) -> None:
         call_guard.set_caller(())
