@@ -160,27 +160,24 @@ def measure(case: Case, load: Load, *, is_limited: bool) -> dict[str, float]:
         tempfile.TemporaryDirectory() as directory,
         Cluster(
             Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE
-        ) as cluster,
+        ) as cluster,contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
+        _endpoint(case.endpoint, cluster, Path(directory)) as address,
     ):
-        with (
-            contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
-            _endpoint(case.endpoint, cluster, Path(directory)) as address,
-        ):
-            agents.wait_connected()
-            with contextlib.closing(LocalTarget(cluster, agents)) as target:
-                run(_create(target, address, load._replace(creates=load.in_flight)))
-                target.remove_run()
-                leader, *workers = _processes(cluster.leader())
-                everything = [it for node in cluster.nodes for it in _processes(node)]
-                with limited(everything if is_limited else []):
-                    before_s = {it: _main_thread_s(it) for it in everything}
-                    began_s = time.perf_counter()
-                    ids = run(_create(target, address, load))
-                    took_s = time.perf_counter() - began_s
-                    used_s = {it: _main_thread_s(it) - before_s[it] for it in everything}
-                memory = [it.memory_full_info().uss for it in workers]
-                errors = target.count_errors(ids)
-                assert not any(errors.values()), errors
+        agents.wait_connected()
+        with contextlib.closing(LocalTarget(cluster, agents)) as target:
+            run(_create(target, address, load._replace(creates=load.in_flight)))
+            target.remove_run()
+            leader, *workers = _processes(cluster.leader())
+            everything = [it for node in cluster.nodes for it in _processes(node)]
+            with limited(everything if is_limited else []):
+                before_s = {it: _main_thread_s(it) for it in everything}
+                began_s = time.perf_counter()
+                ids = run(_create(target, address, load))
+                took_s = time.perf_counter() - began_s
+                used_s = {it: _main_thread_s(it) - before_s[it] for it in everything}
+            memory = [it.memory_full_info().uss for it in workers]
+            errors = target.count_errors(ids)
+            assert not any(errors.values()), errors
     return {
         "created_per_s": load.creates / took_s,
         "leader_ms": 1e3 * used_s[leader] / load.creates,

@@ -74,7 +74,7 @@ def draw(results: dict[str, Any]) -> Figure:
 
 
 def draw_cores(samples: list[dict[str, Any]]) -> Figure:
-    """Return the rate of creates by the cores of each control node: one, and one for each worker."""
+    """Return the rate of creates by the cores of a control node: one, and one for each worker."""
     figure = Figure(figsize=(7, 3.4), layout="constrained")
     axes = figure.subplots()
     for endpoint, text in (("leader", "calls to the leader"), ("haproxy", "HAProxy, three nodes")):
