@@ -46,11 +46,15 @@ setsid setpriv --pdeathsig TERM sh -c \
 while kill -0 $!; do wait $!; done 2>/dev/null
 """
 #: Prints the address from which a machine connects to a control node. No packet is sent.
+#: A name with addresses of both versions gives IPv4.
 _OWN_ADDRESS: Final = """\
 import socket, sys
-probe = socket.socket(type=socket.SOCK_DGRAM)
-probe.connect((sys.argv[1], 1))
-print(probe.getsockname()[0])"""
+found = socket.getaddrinfo(sys.argv[1].strip("[]"), 1, type=socket.SOCK_DGRAM)
+family, kind, *_, target = min(found)
+probe = socket.socket(family, kind)
+probe.connect(target)
+host = probe.getsockname()[0]
+print(f"[{host}]" if ":" in host else host)"""
 
 
 def _call(method: str, path: str = "", body: object = None) -> Any:
