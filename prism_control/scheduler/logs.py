@@ -70,11 +70,18 @@ class LogPlanner:
         return self._machine.node(next(ready, ""))
 
     def plan(
-        self, log: LogRow, progress: Progress, failing: Collection[str], now_ms: int
+        self,
+        log: LogRow,
+        progress: Progress,
+        failing: Collection[str],
+        now_ms: int,
+        *,
+        may_copy: bool = True,
     ) -> LogRow:
         """Return a log with the next change of its replicas, if one is due.
 
-        `failing` has the places to which the log could not be sent for some time.
+        `failing` has the places to which the log could not be sent for some time. Without
+        `may_copy`, no new replica joins.
         """
         log = replace(log, stale=tuple(filter(self._exists, log.stale)))
         if not log.holders:
@@ -97,7 +104,7 @@ class LogPlanner:
         if not (progress.is_awaited or log.behind):
             # Nobody waits, so the steps can stay on the writer until the store is back.
             failing = [it for it in failing if not it.startswith(STORE)]
-        if not log.joining and (place := self.next_place(log, failing)):
+        if may_copy and not log.joining and (place := self.next_place(log, failing)):
             log = replace(log, joining=(place,), stale=_without(log.stale, [place]))
             # Answers that can go on need not wait for the copy of the whole log.
             if self._is_written_now(log) and not blocking:
@@ -170,7 +177,31 @@ class LogPlanner:
 
     def next_place(self, log: LogRow, failing: Collection[str] = ()) -> str:
         """Return the place for another replica; empty if none is needed, or none is possible."""
-        roles = self.roles
+        if store := self._next_store(log, failing):
+            return store
+        if not (candidates := [*self._next_nodes(log, failing)]):
+            return ""
+        holders = self.roles.rows_of(self._staying(log, failing))
+        far = farthest(candidates, holders, self.roles.rows_of(failing))
+        return min(far, key=lambda it: rank_for(log.id, it)).id
+
+    def has_next_place(self, log: LogRow, failing: Collection[str]) -> bool:
+        """Return whether `next_place` finds a place. This does not compare all nodes."""
+        return bool(self._next_store(log, failing)) or any(self._next_nodes(log, failing))
+
+    def is_crowded(self, log: LogRow, failing: Collection[str]) -> bool:
+        """Return whether a log has enough replicas, but they fail together and need not."""
+        staying = self._staying(log, failing)
+        holders = self.roles.rows_of(staying)
+        # An object store counts as another zone, even while it catches up.
+        if not self._copies <= len(holders) == len(staying):
+            return False
+        return Footprint(holders).is_widened_by(self.roles.receiver_domains)
+
+    def _staying(self, log: LogRow, failing: Collection[str]) -> set[str]:
+        return {it for it in log.holders if self._stays(it, failing)}
+
+    def _next_store(self, log: LogRow, failing: Collection[str]) -> str:
         source = self.source_of(log)
         if source is None or self._has_store(log, failing):
             return ""
@@ -180,23 +211,22 @@ class LogPlanner:
         is_new = STORE + store not in (*log.holders, *failing)
         if store and is_new and store == object_store_of(writer or source):
             return STORE + store
-        staying = {it for it in log.holders if self._stays(it, failing)}
+        return ""
+
+    def _next_nodes(self, log: LogRow, failing: Collection[str]) -> Iterable[NodeRow]:
+        if self.source_of(log) is None or self._has_store(log, failing):
+            return ()
+        roles = self.roles
+        staying = self._staying(log, failing)
         others = (it for it in roles.receivers if it.id not in log.holders and it.id not in failing)
-        holders = roles.rows_of(staying)
-        has_only_nodes = len(holders) == len(staying)  # an object store may be catching up
-        candidates: Iterable[NodeRow]
         if len(staying) < self._copies:
-            candidates = others
-        elif has_only_nodes and Footprint(holders).is_widened_by(roles.receiver_domains):
-            candidates = widening(others, holders)
-        elif log.is_complete and staying <= roles.idle:
+            return others
+        if self.is_crowded(log, failing):
+            return widening(others, roles.rows_of(staying))
+        if log.is_complete and staying <= roles.idle:
             # These nodes can stop when a node outside the node groups has the log.
-            candidates = (it for it in others if it.id not in roles.grouped)
-        else:
-            return ""
-        far = farthest(candidates, holders, roles.rows_of(failing))
-        best = min(far, key=lambda it: rank_for(log.id, it), default=None)
-        return "" if best is None else best.id
+            return (it for it in others if it.id not in roles.grouped)
+        return ()
 
     def is_recent(self, log: LogRow, now_ms: int) -> bool:
         """Return whether the writer of a log keeps its replica, because it may add to the log."""

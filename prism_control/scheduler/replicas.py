@@ -40,8 +40,8 @@ _NODE_TASKS_MAX: Final = 2
 #: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
 #: indexes of each.
 _BASES_MAX: Final = 3
-#: Maximum rows in each of the two phases of a pass (scanning and planning). A pass takes a few
-#: milliseconds.
+#: Maximum rows in each of the two phases of a pass (scanning and planning). In a small cluster,
+#: a pass takes a few milliseconds.
 _ROWS_PER_PASS: Final = 500
 #: Backoff before a copy to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS: Final = 2000
@@ -54,6 +54,11 @@ _REPORT_TIMEOUT_MS: Final = 15_000
 #: So many old objects at a time wait for a replica that is only farther away. A new zone concerns
 #: all objects, and they must not delay those that have a single replica.
 _WIDENED_MAX: Final = 8
+#: After this time, a missing replica no longer waits for the farthest nodes while they are busy.
+#: Otherwise a zone with one slow node would stop all replication.
+_FAR_WAIT_MS: Final = 10_000
+#: Each choice of a node compares all nodes. A pass ends after so many, which take about 30 ms.
+_NODES_PER_PASS: Final = 20_000
 
 
 class _Gap(NamedTuple):
@@ -248,10 +253,14 @@ class ReplicaPlanner:
         nodes = self._nodes = NodeRoles(machine, short_of_space)
         self._examine(machine, nodes, now_ms)
         tasks: list[ReplicaTask] = []
+        compared = 0
         for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
+            if compared >= _NODES_PER_PASS:
+                break
             gap = self._next_gap(machine, nodes)
             if gap is None or not self._may_begin(machine, gap, now_ms):
                 continue
+            compared += 0 if gap.in_store else len(nodes.receivers)
             if (task := self._choose(machine, nodes, gap, now_ms)) is not None:
                 self._running.add(gap)
                 self._tasks_by_owner[gap.in_store][task.row.owner] += 1
@@ -356,6 +365,9 @@ class ReplicaPlanner:
         candidates = (_writers if gap.in_store else _receivers)(machine, nodes, row)
         suitable = [node for node in candidates if pauses.get(node.id, (0, 0))[1] <= now_ms]
         if not gap.in_store:
+            since_ms = self._missing_by_owner.get(row.owner, {}).get(gap, now_ms)
+            if now_ms >= since_ms + _FAR_WAIT_MS:
+                suitable = [node for node in suitable if busy[node.id] < _NODE_TASKS_MAX]
             holders = nodes.staying.intersection(catalogue.holders(row))
             failed = nodes.rows_of(pauses.keys() - holders)
             suitable = farthest(suitable, nodes.rows_of(holders), failed)

@@ -57,6 +57,9 @@ _CHANGES_MAX: Final = 500
 _REMOVALS_MAX: Final = 100
 #: Finished logs that are copied at the same time. Further copies are deferred.
 _COPIES_MAX: Final = 32
+#: A copy that only moves replicas apart begins while fewer copies run. A new zone concerns all
+#: logs, and they must not delay those that have a single replica.
+_WIDENED_MAX: Final = 8
 
 
 @dataclass(slots=True)
@@ -102,6 +105,8 @@ class LogKeeper:
         self._unchecked = dict.fromkeys(api.machine().histories.logs.rows)
         #: The ids of the logs that lack a replica until some node changes.
         self._stuck: set[str] = set()
+        #: The ids of the logs that wait for their turn to get a farther replica, the next first.
+        self._crowded: dict[str, None] = {}
         #: The role of each node at the last pass.
         self._roles: set[tuple[object, ...]] = set()
         self._news: dict[str, _News] = {}
@@ -201,6 +206,7 @@ class LogKeeper:
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
         for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
             self._watched.add(self._unchecked.popitem()[0])
+        self._watch_crowded(_WIDENED_MAX - copies)
         self._checks.begin_routine(planner, logs.rows, now_ms)
         self._watched.update(self._checks.running)
         watched = sorted(self._watched | logs.busy)
@@ -208,12 +214,18 @@ class LogKeeper:
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
             avoided = self._avoided.get(log.id, ())
-            new = planner.plan(known, progress, avoided, now_ms)
-            begins_copy = log.is_complete and bool(new.joining) and not log.joining
-            copies += begins_copy
-            is_deferred = begins_copy and copies > _COPIES_MAX
-            if new != log and not is_deferred:
+            is_crowded = log.is_complete and planner.is_crowded(log, avoided)
+            if is_crowded:
+                may_copy = copies < _WIDENED_MAX
+            else:
+                may_copy = copies < _COPIES_MAX or bool(log.joining) or not log.is_complete
+            new = planner.plan(known, progress, avoided, now_ms, may_copy=may_copy)
+            copies += log.is_complete and bool(new.joining) and not log.joining
+            if new != log:
                 changes.append((ChangeLog.to(new), 512))
+            if is_crowded and not (may_copy or new.joining):
+                self._crowded[log.id] = None
+            is_deferred = not (may_copy or is_crowded) and planner.has_next_place(new, avoided)
             if is_deferred or not self._checks.begin_for_drain(planner, new, now_ms):
                 self._unchecked[log.id] = None
             elif new != log or log.id in logs.busy or avoided or planner.is_recent(log, now_ms):
@@ -226,6 +238,14 @@ class LogKeeper:
         if changes:
             with contextlib.suppress(PrismError):  # a later pass finds these changes again
                 await self._api.submit_all(changes[:_CHANGES_MAX])
+
+    def _watch_crowded(self, count: int) -> None:
+        rows = self._api.machine().histories.logs.rows
+        if len(self._crowded) > 2 * len(rows):
+            self._crowded = {it: None for it in self._crowded if it in rows}
+        for log_id in [*itertools.islice(self._crowded, max(0, count))]:
+            del self._crowded[log_id]
+            self._watched.add(log_id)
 
     def _watch_changed_nodes(self, planner: LogPlanner) -> None:
         machine = self._api.machine()

@@ -144,8 +144,8 @@ alone_bug = collect(DATA_MUTANTS, go_on_alone)
 
 
 @alone_bug("data: a replica that answers have left behind is trusted", 20, LogPlanner, "plan")
-def _never_behind(original: Any, *arguments: Any) -> Any:
-    return replace(original(*arguments), behind=())
+def _never_behind(original: Any, *arguments: Any, **options: Any) -> Any:
+    return replace(original(*arguments, **options), behind=())
 
 
 def lose_both_replicas(seed: int) -> Result:
@@ -160,8 +160,10 @@ replica_bug = collect(DATA_MUTANTS, lose_both_replicas)
 
 
 @replica_bug("data: a replica is promoted before it has caught up", 100, LogPlanner, "plan")
-def _early_holder(original: Any, self: LogPlanner, log: Any, progress: Any, *more: Any) -> Any:
-    return original(self, log, progress._replace(caught_up=log.joining), *more)
+def _early_holder(
+    original: Any, self: LogPlanner, log: Any, progress: Any, *more: Any, **options: Any
+) -> Any:
+    return original(self, log, progress._replace(caught_up=log.joining), *more, **options)
 
 
 @replica_bug("data: a recovery reads a replica that is not in sync", 100, recoveries, "log_of")

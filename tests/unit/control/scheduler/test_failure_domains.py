@@ -198,3 +198,37 @@ def test_half_of_the_voters_in_one_domain_are_reported() -> None:
     assert Nodes(first="c1").report_domains(**voters) == [f"PROBLEM: {text}"]
     assert "2 of 4 voters" in Nodes().report_domains(**voters, v4=Domain("c1", "c"))[0]
     assert not Nodes().report_domains(**voters, v4=Domain("c1", "c"), v5=Domain("c2", "c"))
+
+
+def test_a_far_node_that_hangs_does_not_keep_objects_at_one_replica() -> None:
+    nodes = Nodes("a2", "b1")
+    for number in range(3):
+        nodes.save(f"snapshot://s{number}", "n1", copies=2)
+    assert [it.node_id for it in nodes.planner.plan(nodes.machine, 0, ())] == ["b1", "b1"]
+    assert [it.node_id for it in nodes.planner.plan(nodes.machine, 60_000, ())] == ["a2"]
+
+
+async def test_logs_that_move_apart_leave_room_for_a_log_with_one_replica(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(LogPlanner, "is_check_due", lambda *_: False)
+    nodes = Nodes("a2")
+    start(nodes, "sb-1")
+    delete(nodes, "sb-1")
+    log = LogPlanner(nodes.machine).plan(first_log(nodes), Progress((), 9), (), 0)
+    logs = nodes.machine.histories.logs
+    for number in range(100):
+        logs.put(replace(log, id=f"old-{number}", create_ms=0))
+    logs.put(replace(log, id="single", holders=("n1",)))
+    nodes.add("b1")
+    api = Mock(machine=lambda: nodes.machine, memory=LeaderMemory(), copies_wanted=2)
+    api.submit_all = AsyncMock(side_effect=lambda it: nodes.run(*(each for each, _ in it)))
+    keeper = LogKeeper(api, tuple, Mock())
+    plan = vars(LogKeeper)["_plan"]
+    await plan(keeper)
+    assert logs.rows["single"].joining == ("b1",)
+    for _ in range(20):
+        for each in [it for it in logs.rows.values() if it.joining]:
+            logs.put(replace(each, holders=("n1", "b1"), joining=()))
+        await plan(keeper)
+    assert {it.holders for it in logs.rows.values()} == {("n1", "b1")}
