@@ -63,6 +63,9 @@ class _DataDirectory:
 
     def __init__(self, node_id: str) -> None:
         self.state = NodeState(node_id=node_id)
+        self.home = SimpleNamespace(
+            id=f"home-of-{node_id}", takes_over=False, lock_id="", confirm=lambda: None
+        )
 
     def read_members(self) -> list[str]:
         return []
