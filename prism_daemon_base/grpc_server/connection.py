@@ -448,9 +448,13 @@ class ClientConnection(PreAuthProtocol):
     def _handle_events(self) -> None:
         calls = self._calls
         is_acked = False
-        for kind, stream_id, value, data in self._http2.events():
+        events = self._http2.events()
+        # The headers of a cancelled call count towards no limit, so they must not be kept.
+        closed = {it[1] for it in events if it[0] == EventType.CLOSED} if self.is_anonymous else ()
+        for kind, stream_id, value, data in events:
             if kind == EventType.HEADERS:
-                self._begin(stream_id, value, data)
+                if stream_id not in closed:
+                    self._begin(stream_id, value, data)
                 continue
             if kind == EventType.STOP_ACKED:
                 is_acked = self._is_draining

@@ -196,9 +196,11 @@ class RpcServer:
             self._listeners.append(listener)
         self._clients.check_connections()
 
-    def open_back_end(self, send: Callable[[ToFrontEnd], None]) -> BackEnd:
+    def open_back_end(
+        self, send: Callable[[ToFrontEnd], None], unsent_bytes: Callable[[], int] = lambda: 0
+    ) -> BackEnd:
         """Return what serves the calls that another process takes. It must be closed."""
-        return BackEnd(self._clients, self.groups, send)
+        return BackEnd(self._clients, self.groups, send, unsent_bytes)
 
     async def set_serving(self, serving: bool) -> None:
         """Set the health status of the whole port (service name "") and of each service."""

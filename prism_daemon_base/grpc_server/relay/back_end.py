@@ -4,7 +4,10 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+import grpc
+
 from prism_contract.errors import StoppingError
+from prism_contract.limits import KIB, MIB
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_guard import end_call
 from prism_daemon_base.grpc_server.connection import (
@@ -20,6 +23,13 @@ from prism_daemon_base.grpc_server.relay.groups import CallGroups, GroupedCall
 
 #: Retry hint for a call that arrives while the server stops.
 _RETRY_AFTER_S: Final = 0.5
+#: While more data waits for the front end, a response fails unless it is small. The limits of the
+#: front end cannot count this data yet.
+_UNSENT_BYTES_MAX: Final = 256 * MIB
+#: The same for the responses to anonymous clients.
+_ANONYMOUS_UNSENT_BYTES_MAX: Final = 16 * MIB
+#: Health checks and the answers to most writes are smaller.
+_SMALL_BYTES_MAX: Final = 2 * KIB
 
 
 class BackEnd:
@@ -29,13 +39,19 @@ class BackEnd:
         clients: The handlers and the limits of the server.
         groups: Starts the calls.
         send: Sends a frame to the front end.
+        unsent_bytes: Returns the size of the frames that wait for the front end.
     """
 
     def __init__(
-        self, clients: Clients, groups: CallGroups, send: Callable[[frames.ToFrontEnd], None]
+        self,
+        clients: Clients,
+        groups: CallGroups,
+        send: Callable[[frames.ToFrontEnd], None],
+        unsent_bytes: Callable[[], int],
     ) -> None:
         self.clients = clients
         self.send = send
+        self.unsent_bytes = unsent_bytes
         self._groups = groups
         self._loop = asyncio.get_running_loop()
         self._connections: dict[int, _Connection] = {}
@@ -103,6 +119,12 @@ class BackEnd:
                 call.add_message(None)
         self._groups.add(call)
 
+    def shed(self, number: int) -> None:
+        """End a call, because there is no memory for its response."""
+        if found := self._calls.get(number):
+            text = "the server has too many unsent responses: retry later"
+            found[0].fail(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
+
     def forget(self, number: int) -> bool:
         """Stop tracking a call. Return whether the front end still waits for it."""
         found = self._calls.pop(number, None)
@@ -155,7 +177,11 @@ class _Connection:
         self._send(frames.Start(stream_id, data))
 
     def write(self, stream_id: int, message: bytes, *, reports: bool) -> None:
-        self._send(frames.Write(stream_id, message, reports))
+        bytes_max = _ANONYMOUS_UNSENT_BYTES_MAX if self.is_anonymous else _UNSENT_BYTES_MAX
+        if len(message) > _SMALL_BYTES_MAX and self._back_end.unsent_bytes() > bytes_max:
+            self._back_end.shed(stream_id)
+        else:
+            self._send(frames.Write(stream_id, message, reports))
 
     def finish(self, stream_id: int, trailers: bytes) -> None:
         if self._back_end.forget(stream_id):

@@ -11,16 +11,23 @@ from prism_daemon_base.grpc_server.relay import frames
 #: The main process sends a `Ping` at this interval. Both ends count intervals of silence, and not
 #: time, because they may be suspended together.
 PING_INTERVAL_S: Final = 0.5
-#: With more unsent data, a worker stops reading from its clients. The data in the other direction
-#: is bounded for each call, by `Sent`.
-_BUFFER_BYTES_MAX: Final = 1 * MIB
+#: A list of this size is sent at once, so that the limit of the buffer applies to it.
+LIST_BYTES_MAX: Final = 1 * MIB
 _LENGTH: Final = struct.Struct("!I")
 
 
 class Link(asyncio.Protocol):
-    """One end of the socket. The frames of one iteration of the event loop are sent together."""
+    """One end of the socket. The frames of one iteration of the event loop are sent together.
 
-    def __init__(self) -> None:
+    Args:
+        buffer_bytes_max: With more unsent data, `pause_writing` is called.
+    """
+
+    def __init__(self, buffer_bytes_max: int) -> None:
+        self._buffer_bytes_max = buffer_bytes_max
+        self._list_bytes = 0
+        #: All bytes that were given to the transport.
+        self._written_bytes = 0
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
@@ -39,7 +46,7 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to send and receive."""
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.set_write_buffer_limits(_BUFFER_BYTES_MAX)
+        self._transport.set_write_buffer_limits(self._buffer_bytes_max)
 
     def connection_lost(self, _: Exception | None) -> None:
         """Send nothing more."""
@@ -67,13 +74,25 @@ class Link(asyncio.Protocol):
             self._loop.call_soon(self.flush)
         self._unsent.append(frame)
 
+    def add_size(self, size: int) -> None:
+        """Count bytes of the frames that wait, and send the frames if they are large."""
+        self._list_bytes += size
+        if self._list_bytes > LIST_BYTES_MAX:
+            self.flush()
+
+    def unsent_bytes(self) -> int:
+        """Return the size of the lists that wait for the other end."""
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
     def flush(self) -> None:
         """Send the frames that wait."""
         unsent = self._unsent
         self._unsent = []
+        self._list_bytes = 0
         self.flushes += 1
         if unsent and self._transport is not None and not self._transport.is_closing():
             data = frames.encode(unsent)
+            self._written_bytes += _LENGTH.size + len(data)
             self._transport.writelines((_LENGTH.pack(len(data)), data))
 
     def close(self) -> None:

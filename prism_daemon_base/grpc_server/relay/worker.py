@@ -15,6 +15,7 @@ from typing import Final
 import uvloop
 
 from prism_contract.errors import StartupError
+from prism_contract.limits import MIB
 from prism_contract.numerals import parse_integer
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
@@ -31,6 +32,8 @@ logger = logging.getLogger(__spec__.name)
 #: After so many intervals without a sign of the main process, the worker stops reading, and so
 #: answers no pings. Otherwise clients could not notice that the daemon hangs.
 _SILENT_INTERVALS_MAX: Final = 3
+#: With more data that the main process has not read, the worker stops reading from its clients.
+_BUFFER_BYTES_MAX: Final = 1 * MIB
 #: The buffer for the address of a client.
 _PEER_BYTES_MAX: Final = 256
 #: Thresholds of the garbage collector, as in the main process.
@@ -41,7 +44,7 @@ class _Worker(Link):
     """The worker's end of the link, with its connections and calls by their numbers."""
 
     def __init__(self, incoming: socket.socket) -> None:
-        super().__init__()
+        super().__init__(_BUFFER_BYTES_MAX)
         self.numbers = itertools.count(1)
         self.connections: dict[int, _Connection] = {}
         self.calls: dict[int, _Call] = {}
@@ -167,8 +170,18 @@ class _Connection(ClientConnection):
             return
         if self._worker.is_blocked:
             self._transport.pause_reading()
-        elif not self._unprocessed:
+        elif self._unprocessed:
+            self._read_more()
+        else:
             self._transport.resume_reading()
+
+    @property
+    def _may_read(self) -> bool:
+        return not self._worker.is_blocked and super()._may_read
+
+    def _begin(self, stream_id: int, timeout_us: int, data: bytes) -> None:
+        self._worker.add_size(len(data))
+        super()._begin(stream_id, timeout_us, data)
 
     def apply(self, frame: frames.Count | frames.Admit) -> None:
         if isinstance(frame, frames.Admit):
@@ -209,6 +222,7 @@ class _Call:
         self._flush = worker.flushes
 
     def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
+        self._worker.add_size(len(message or b""))
         # A call can be in a group only if its first frame has the whole request.
         begin = self._begin if self._flush == self._worker.flushes else None
         if begin is not None and message is None:

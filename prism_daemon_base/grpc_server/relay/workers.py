@@ -12,9 +12,10 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from prism_contract.limits import MIB
 from prism_contract.rpc import tls
 from prism_daemon_base.grpc_server.relay import frames
-from prism_daemon_base.grpc_server.relay.link import PING_INTERVAL_S, Link
+from prism_daemon_base.grpc_server.relay.link import LIST_BYTES_MAX, PING_INTERVAL_S, Link
 from prism_daemon_base.grpc_server.server import RpcServer
 
 logger = logging.getLogger(__name__)
@@ -33,6 +34,8 @@ _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 10.0
 #: How long a worker may take for each of the two steps of a shutdown.
 _STOP_TIMEOUT_S: Final = 2.5
+#: With more data that a worker has not read, the main process takes no further calls from it.
+_BUFFER_BYTES_MAX: Final = 32 * MIB
 #: Time between two checks whether a killed worker has ended.
 _POLL_S: Final = 0.01
 
@@ -177,7 +180,7 @@ class Workers:
             await asyncio.wait((worker.lost,), timeout=PING_INTERVAL_S)
             if worker.lost.done():
                 return True
-            worker.silent_intervals += 1
+            worker.count_interval()
             worker.send(frames.Ping())
             self._follow_certificate()
         return False
@@ -192,12 +195,35 @@ class _Worker(Link):
     """
 
     def __init__(self, server: RpcServer, incoming: socket.socket) -> None:
-        super().__init__()
+        super().__init__(_BUFFER_BYTES_MAX)
         self.incoming = incoming
         self.version = 0
         self.drained: asyncio.Future[None] = self._loop.create_future()
         self.ended: asyncio.Future[None] = self._loop.create_future()
-        self._back_end = server.open_back_end(self.send)
+        self._back_end = server.open_back_end(self._respond, self.unsent_bytes)
+        self._passed_bytes = 0
+
+    def _respond(self, frame: frames.ToFrontEnd) -> None:
+        self.send(frame)
+        if type(frame) is frames.Write:
+            self.add_size(len(frame.message))
+
+    def count_interval(self) -> None:
+        """Count an interval of silence, unless the worker reads data behind which pings wait."""
+        unsent = self.unsent_bytes()
+        passed = self._written_bytes - unsent
+        if unsent > LIST_BYTES_MAX and passed > self._passed_bytes:
+            self.silent_intervals = 0
+        self._passed_bytes = passed
+        self.silent_intervals += 1
+
+    def pause_writing(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def _receive(self, data: bytearray) -> None:
         for frame in frames.decode_from_worker(data):

@@ -178,3 +178,18 @@ def test_header_blocks_without_end(server: AttackedServer) -> None:
 def test_floods_of_frames_that_need_an_answer(server: AttackedServer) -> None:
     frames = client.frame(client.PING, 0, 0, bytes(8)), client.frame(client.SETTINGS, 0, 0)
     check(server, [[frame * 1_000_000] for frame in frames], reads=False)
+
+
+def test_headers_of_calls_that_are_cancelled_at_once(server: AttackedServer) -> None:
+    calls = enumerate(expanding_calls(METHOD, 3000))
+    data = b"".join(
+        call + client.frame(client.RST_STREAM, 0, 2 * number + 1, bytes(4))
+        for number, call in calls
+    )
+    with contextlib.ExitStack() as stack:
+        attackers = [stack.enter_context(connect(server)) for _ in range(20)]
+        for attacker in attackers:
+            attacker.sendall(data)
+        for attacker in attackers:
+            attack(attacker, ())
+        check(server, [])
