@@ -160,7 +160,8 @@ def measure(case: Case, load: Load, *, is_limited: bool) -> dict[str, float]:
         tempfile.TemporaryDirectory() as directory,
         Cluster(
             Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE
-        ) as cluster,contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
+        ) as cluster,
+        contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
         _endpoint(case.endpoint, cluster, Path(directory)) as address,
     ):
         agents.wait_connected()

@@ -55,27 +55,15 @@ class ForwardServicer(forward_pb2_grpc.ForwardServiceServicer):
         self, requests: AsyncIterator[forward_pb2.ForwardRequest], context: ServerCall
     ) -> None:
         """Serve the calls of a follower, and cancel those that are left when the stream ends."""
-        unsent = deque[frames.ToFrontEnd]()
-        has_unsent = asyncio.Event()
-
-        def send(frame: frames.ToFrontEnd) -> None:
-            unsent.append(frame)
-            has_unsent.set()
-
-        async def write() -> None:
-            while await has_unsent.wait():
-                has_unsent.clear()
-                while unsent:
-                    await context.write(forward_pb2.ForwardResponse(frames=_take_message(unsent)))
-
-        back_end = self._api.open_back_end(send)
+        responses = _Responses()
+        back_end = self._api.open_back_end(responses.add, lambda: responses.size_bytes)
         # The Raft port has checked that the peer is a control node, also if there is no TLS.
         role = {"x509_subject_alternative_name": (PeerRole.CONTROL.certified_name.encode(),)}
         proved: Any = {**context.auth_context(), **role}
         back_end.open_for_peer(context.peer(), proved)
         try:
             async with asyncio.TaskGroup() as tasks:
-                writing = tasks.create_task(write())
+                writing = tasks.create_task(responses.write_to(context))
                 async for request in requests:
                     for frame in frames.decode_for_back_end(request.frames):
                         back_end.receive(frame)
@@ -84,17 +72,38 @@ class ForwardServicer(forward_pb2_grpc.ForwardServiceServicer):
             back_end.close()
 
 
-def _take_message(unsent: deque[frames.ToFrontEnd]) -> bytes:
-    taken = []
-    size = 0
-    while unsent and size < _MESSAGE_BYTES:
-        taken.append(frame := unsent.popleft())
-        size += _FRAME_BYTES
+class _Responses:
+    """The frames that wait for a follower."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._frames = deque[tuple[frames.ToFrontEnd, int]]()
+        self._has_frames = asyncio.Event()
+
+    def add(self, frame: frames.ToFrontEnd) -> None:
+        size = _FRAME_BYTES
         if type(frame) is frames.Write:
             size += len(frame.message)
         elif type(frame) is frames.Finish:
             size += len(frame.trailers)
-    return frames.encode(taken)
+        self._frames.append((frame, size))
+        self.size_bytes += size
+        self._has_frames.set()
+
+    async def write_to(self, context: ServerCall) -> None:
+        while await self._has_frames.wait():
+            self._has_frames.clear()
+            while self._frames:
+                await context.write(forward_pb2.ForwardResponse(frames=self._take_message()))
+
+    def _take_message(self) -> bytes:
+        taken = []
+        end_bytes = self.size_bytes - _MESSAGE_BYTES
+        while self._frames and self.size_bytes > end_bytes:
+            frame, size = self._frames.popleft()
+            self.size_bytes -= size
+            taken.append(frame)
+        return frames.encode(taken)
 
 
 @dataclass(slots=True)

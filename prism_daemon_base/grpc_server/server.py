@@ -197,7 +197,7 @@ class RpcServer:
         self._clients.check_connections()
 
     def open_back_end(
-        self, send: Callable[[ToFrontEnd], None], unsent_bytes: Callable[[], int] = lambda: 0
+        self, send: Callable[[ToFrontEnd], None], unsent_bytes: Callable[[], int]
     ) -> BackEnd:
         """Return what serves the calls that another process takes. It must be closed."""
         return BackEnd(self._clients, self.groups, send, unsent_bytes)
