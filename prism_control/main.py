@@ -143,7 +143,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     default=None,
     metavar="N",
     help="Processes that take the connections of --api, so that more cores serve more creates "
-    "(default: one for each 4 cores, at most 4).",
+    "(default: one for each 4 cores, at most 2).",
 )
 @settings.boolean_option(
     "--batching-enabled", True, "Under load, write several requests in one Raft log entry."

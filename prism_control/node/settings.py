@@ -33,7 +33,7 @@ _SECRET_LENGTH_MIN: Final = 20
 #: By default, there is an API worker for this many cores. Raft and an agent need cores too.
 _CORES_PER_WORKER: Final = 4
 #: More workers gave no higher rate, because the main process is busy all the time.
-_DEFAULT_WORKERS_MAX: Final = 4
+_DEFAULT_WORKERS_MAX: Final = 2
 
 
 @dataclass(frozen=True, slots=True)

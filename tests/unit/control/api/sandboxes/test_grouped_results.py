@@ -34,7 +34,7 @@ class GroupLeader(Leader):
         server.groups.identify = lambda *_: GroupIdentity(Caller(), lambda _: None)
         server.groups.methods = self.sandboxes.group_methods(self._submit_each)
         self.groups = server.groups
-        self.back_end = server.open_back_end(self._sent.put_nowait)
+        self.back_end = server.open_back_end(self._sent.put_nowait, lambda: 0)
         self.back_end.open_for_peer("ipv4:127.0.0.1:1", {})
 
     def _submit_each(
