@@ -52,6 +52,7 @@ class _Waiter(NamedTuple):
     cost: int
     #: Loop time after which an overloaded control node refuses it.
     late_s: float
+    calls: int
 
 
 class AdmissionControl:
@@ -88,15 +89,17 @@ class AdmissionControl:
             OverloadedError: More creates arrive than this control node can serve.
         """
         if not await self._wait_to_create(_CALL_COST + count * _CREATE_COST, project, client):
-            raise self.refusal()
+            raise self._refusal(1)
 
-    async def admit_group(self, calls: int, project: str, client: str) -> bool:
-        """Wait until a group of single creates may begin. If False, each must get a `refusal`."""
-        return await self._wait_to_create(_CALL_COST + calls * _GROUPED_COST, project, client)
+    async def admit_group(self, calls: int, project: str, client: str) -> None:
+        """Like `admit_creates`, for a group of calls that each create one sandbox."""
+        cost = _CALL_COST + calls * _GROUPED_COST
+        if not await self._wait_to_create(cost, project, client, calls):
+            raise self._refusal(calls)
 
-    async def _wait_to_create(self, cost: int, project: str, client: str) -> bool:
+    async def _wait_to_create(self, cost: int, project: str, client: str, calls: int = 1) -> bool:
         late_s = asyncio.get_running_loop().time() + _WAIT_MAX_S
-        return await self._wait(self._clients, cost, project, client, late_s)
+        return await self._wait(self._clients, cost, project, client, late_s, calls)
 
     async def admit_deletes(self, count: int, project: str, client: str) -> None:
         """Wait until a batch of deletes may begin. It is never refused."""
@@ -118,6 +121,7 @@ class AdmissionControl:
         project: str = "",
         client: str = "",
         late_s: float = math.inf,
+        calls: int = 1,
     ) -> bool:
         loop = asyncio.get_running_loop()
         if not self._clients:
@@ -127,7 +131,7 @@ class AdmissionControl:
         if self._spent < _TURN_COST:
             self._spent += cost
             return True
-        waiter = _Waiter(loop.create_future(), cost, late_s)
+        waiter = _Waiter(loop.create_future(), cost, late_s, calls)
         queue.push(project, client, [(waiter, cost)])
         return await waiter.turn
 
@@ -146,15 +150,14 @@ class AdmissionControl:
             waiter.turn.set_result(not is_late)
             if not is_late:
                 self._spent += waiter.cost
-            elif (refusals := refusals + 1) == _REFUSALS_MAX:
+            elif (refusals := refusals + waiter.calls) >= _REFUSALS_MAX:
                 self._spent = _TURN_COST
         if self._spent:
             loop.call_soon(self._next_turn)
 
-    def refusal(self) -> OverloadedError:
-        """Return the error for one more refused call."""
+    def _refusal(self, calls: int) -> OverloadedError:
         now_s = asyncio.get_running_loop().time()
-        next_s = max(self._retry_s + _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
+        next_s = max(self._retry_s + calls * _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
         self._retry_s = min(next_s, now_s + _RETRY_MAX_S)
         return OverloadedError(
             "more creates arrive than the cluster can serve, so this one was refused: retry later, "

@@ -4,6 +4,7 @@ Source: "gRPC over HTTP2", https://github.com/grpc/grpc/blob/master/doc/PROTOCOL
 """
 
 import binascii
+import functools
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -121,6 +122,7 @@ def encode(metadata: Iterable[tuple[str, str | bytes]]) -> bytes:
     return b"".join(parts)
 
 
+@functools.lru_cache(maxsize=1)  # in an overload, many calls in a row get the same refusal
 def status(code: grpc.StatusCode, message: str) -> bytes:
     """Return the trailers for a status."""
     number = str(code.value[0])

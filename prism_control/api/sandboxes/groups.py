@@ -95,10 +95,8 @@ class SandboxGroups:
         api = self._api
         if not (calls := self._keep(calls, self._is_plain_create)):
             return
-        if not await api.admission.admit_group(len(calls), current_project(), caller.client.get()):
-            for call in calls:
-                call.refuse(api.admission.refusal())  # each gets its own time to retry
-            return
+        # An error of this refuses the whole group.
+        await api.admission.admit_group(len(calls), current_project(), caller.client.get())
         calls = [call for call in calls if not call.is_done]
         commands = await create_commands([call.message for call in calls], api)
         # From here to the batcher, the state does not change.

@@ -9,19 +9,20 @@ import asyncio
 import contextvars
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from prism_contract.errors import TooManyCallsError
+from prism_contract.errors import PrismError, TooManyCallsError
 from prism_contract.limits import KIB
+from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
 from prism_daemon_base import caller, loop_turns, tokens, tracing
 from prism_daemon_base.audit import AuditLog, AuditRecord
 from prism_daemon_base.caller import Caller
 from prism_daemon_base.cancellation import is_end_of_call
-from prism_daemon_base.grpc_server import call_guard
+from prism_daemon_base.grpc_server import call_guard, headers
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_guard import CallMetrics, Route
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
@@ -31,10 +32,12 @@ from prism_daemon_base.grpc_server.headers import Metadata
 #: A larger request is served alone, because a group parses its requests without a pause.
 _REQUEST_BYTES_MAX: Final = 16 * KIB
 #: Calls in a group: a few milliseconds of work.
-_GROUP_CALLS_MAX: Final = 200
+_GROUP_CALLS_MAX: Final = 100
 #: A client with so many calls in progress gets groups of its own. Groups wait in fair queues, and
 #: quiet clients must not wait together with one that causes an overload.
 _BUSY_CLIENT_CALLS: Final = 16
+#: How long calls wait for `CallGroups.updating`. Then each is checked, and probably refused, alone.
+_UPDATE_WAIT_S: Final = 3.0
 #: The metadata from which the identity of a group follows.
 _CREDENTIALS: Final = frozenset({tokens.AUTHORIZATION, caller.PROJECT})
 
@@ -103,7 +106,8 @@ class GroupedCall(ServerCall):
         expected = call_guard.error_for_client(error, self.request.method.lstrip("/"))
         if self.record is not None:
             self.record.add_error(expected)
-        call_guard.end_call(self, expected)
+        code, message, self._trailing_headers = _encode_error(expected)
+        self.fail(code, message)
 
     def detach(self, work: Callable[[], Awaitable[bytes]] | None = None) -> None:
         """Go on in a task of its own: with `work`, or else from the start of the handler."""
@@ -116,6 +120,14 @@ class GroupedCall(ServerCall):
             super().close()
         else:
             self.fail(grpc.StatusCode.CANCELLED, "")
+
+
+@lru_cache(maxsize=1)
+def _encode_error(error: PrismError) -> tuple[grpc.StatusCode, str, bytes]:
+    """Encode an error once for many calls. In an overload, refusals must be cheap."""
+    status = to_status(error)
+    details = headers.encode(((DETAILS_KEY, status.SerializeToString()),))
+    return code_from_number(status.code), status.message, details
 
 
 class CallGroups:
@@ -169,10 +181,13 @@ class CallGroups:
     def _start_arrived(self) -> None:
         arrived = self._arrived
         self._arrived = []
-        if any(isinstance(it, GroupedCall) for it in arrived) and (update := self.updating()):
+        self._start_when_updated(arrived, time.monotonic() + _UPDATE_WAIT_S)
+
+    def _start_when_updated(self, arrived: list[ServerCall], end_s: float) -> None:
+        grouped: list[ServerCall] = [it for it in arrived if isinstance(it, GroupedCall)]
+        if grouped and time.monotonic() < end_s and (update := self.updating()):
             # Single calls would wait for it too. But their higher cost would delay the next update.
-            grouped: list[ServerCall] = [it for it in arrived if isinstance(it, GroupedCall)]
-            update.add_done_callback(lambda _: self._start(grouped))
+            update.add_done_callback(lambda _: self._start_when_updated(grouped, end_s))
             arrived = [it for it in arrived if not isinstance(it, GroupedCall)]
         self._start(arrived)
 
@@ -180,6 +195,7 @@ class CallGroups:
         identities: dict[tuple[str, Metadata], GroupIdentity | None] = {}
         groups: dict[tuple[str, Caller, str], list[GroupedCall]] = {}
         singles = []
+        refusals: dict[tuple[str, str], PrismError] = {}
         for call in arrived:
             if call.is_done or call.is_closed:
                 continue
@@ -188,7 +204,9 @@ class CallGroups:
                 key = method, tuple([pair for pair in metadata if pair[0] in _CREDENTIALS])
                 if key not in identities:
                     identities[key] = self.identify(*key)
-                if (identity := identities[key]) and self._admit(call, identity):
+                if (identity := identities[key]) and self._admit(call, identity, refusals):
+                    if call.is_done:
+                        continue
                     is_busy = self._limiter.calls_of(call.client) >= _BUSY_CLIENT_CALLS
                     owner = call.client if is_busy else ""
                     groups.setdefault((method, identity.caller, owner), []).append(call)
@@ -207,17 +225,27 @@ class CallGroups:
                     call.serve(clients.handlers, is_metered=clients.is_metered)
                 )
 
-    def _admit(self, call: GroupedCall, identity: GroupIdentity) -> bool:
-        """Begin to count a call, and return True; or change nothing, and return False."""
+    def _admit(
+        self,
+        call: GroupedCall,
+        identity: GroupIdentity,
+        refusals: dict[tuple[str, str], PrismError],
+    ) -> bool:
+        """Count a call, or refuse it. Return False, and do neither, if its request is damaged.
+
+        `refusals` has the errors of the calls that have arrived with it, by client and project.
+        """
         method, metadata, *_ = call.request
         key = call_guard.limit_key(identity.caller)
         call.client = call_guard.client_of(call, caller.forwarded_client(metadata))
         try:
             call.message = self.methods[method].request_type.FromString(call.data)
             self._limiter.acquire(call.client, len(call.data), key)
-        except (DecodeError, TooManyCallsError):
+            call.limit_key = key
+        except DecodeError:
             return False
-        call.limit_key = key
+        except TooManyCallsError as error:
+            refusals.setdefault((call.client, key), error.with_traceback(None))
         call.groups = self
         call.began_s = time.perf_counter()
         call.add_done_callback(self._end)
@@ -227,10 +255,13 @@ class CallGroups:
             call.record = self._audit.begin(method, call)
             call.record.caller = identity.caller
             call.record.watch(call.message)
+        if call.limit_key is None:
+            call.refuse(refusals[call.client, key])
         return True
 
     def _end(self, call: GroupedCall) -> None:
-        self._limiter.release(call.client, len(call.data), call.limit_key or "")
+        if call.limit_key is not None:
+            self._limiter.release(call.client, len(call.data), call.limit_key)
         if call.pending is not None and not call.pending.cancel() and not call.pending.cancelled():
             call.pending.exception()  # otherwise asyncio would log an error that nobody has read
         service, _, method = call.request.method[1:].partition("/")
