@@ -2,27 +2,35 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1.sandbox_pb2_grpc import add_SandboxServiceServicer_to_server
 
-from prism_contract.limits import GIB
+from prism_contract.errors import OverloadedError
+from prism_contract.limits import CALL_BYTES_PER_CLIENT_MAX, GIB
+from prism_contract.rpc.status import FAILURE_KEY, failure_from_metadata, to_status
 from prism_control.api.sandboxes import groups
+from prism_control.batching.admission import AdmissionControl
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state.commands import Command
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.results import Result
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.caller import Caller
+from prism_daemon_base.grpc_server import headers
 from prism_daemon_base.grpc_server.relay import frames
+from prism_daemon_base.grpc_server.relay import groups as relay_groups
 from prism_daemon_base.grpc_server.relay.groups import GroupedCall, GroupIdentity
 from prism_daemon_base.grpc_server.server import RpcServer
 from tests.rigs.leader import CALL, Leader
 from tests.rigs.rpc_servers import serving
 from tests.rigs.state_builders import register
+
+PEER = "ipv4:127.0.0.1:1"
+OVERLOADED = OverloadedError("too many creates")
 
 
 class GroupLeader(Leader):
@@ -33,9 +41,10 @@ class GroupLeader(Leader):
         self._sent = asyncio.Queue[frames.ToFrontEnd]()
         server.groups.identify = lambda *_: GroupIdentity(Caller(), lambda _: None)
         server.groups.methods = self.sandboxes.group_methods(self._submit_each)
+        self.server = server
         self.groups = server.groups
         self.back_end = server.open_back_end(self._sent.put_nowait, lambda: 0)
-        self.back_end.open_for_peer("ipv4:127.0.0.1:1", {})
+        self.back_end.open_for_peer(PEER, {})
 
     def _submit_each(
         self, group: Sequence[tuple[Command, int, str]]
@@ -62,6 +71,15 @@ class GroupLeader(Leader):
         frame = await self._sent.get()
         assert isinstance(frame, frames.Write)
         return frame.message
+
+    async def reason(self) -> str:
+        frame = await self._sent.get()
+        assert isinstance(frame, frames.Finish)
+        status = headers.parse_status(frame.trailers)
+        assert status is not None
+        error = failure_from_metadata([(FAILURE_KEY, status.metadata[0][1])])
+        assert error is not None
+        return error.reason
 
 
 @pytest.fixture
@@ -125,3 +143,19 @@ async def test_cancelled_calls_keep_no_requests_while_their_group_waits(
     await leader.commit_next()
     assert pb.Sandbox.FromString(await leader.response()).name == "kept"
     assert leader.machine.sandbox_count == 1
+
+
+@pytest.mark.parametrize("reason", ["OVERLOADED", "TOO_MANY_CALLS"])
+async def test_the_refusal_of_many_calls_is_encoded_once(
+    leader: GroupLeader, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    """If a refusal cost as much as a create, an overload would leave no time for creates."""
+    monkeypatch.setattr(relay_groups, "to_status", encode := Mock(wraps=to_status))
+    if reason == "OVERLOADED":
+        monkeypatch.setattr(AdmissionControl, "admit_group", AsyncMock(side_effect=OVERLOADED))
+    else:
+        leader.server.limiter.acquire(PEER, CALL_BYTES_PER_CLIENT_MAX)
+    for number in range(15):
+        leader.begin(pb.CreateSandboxRequest(name="web"), number)
+    assert [await leader.reason() for _ in range(15)] == [reason] * 15
+    assert encode.call_count == 1
