@@ -23,7 +23,7 @@ from prism_contract.errors import (
     PrismError,
 )
 from prism_contract.rpc.channels import ChannelPool
-from prism_control.transport.forwarding import LeaderStream
+from prism_control.calls.leader_stream import LeaderStream
 from prism_daemon_base import caller
 from prism_daemon_base.caller import ORIGIN, PROJECT, client
 from prism_daemon_base.grpc_server.deadlines import Deadlines

@@ -11,6 +11,7 @@ from prism.raft.v1 import forward_pb2_grpc, raft_pb2_grpc
 from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
+from prism_control.calls.leader_stream import ForwardServicer
 from prism_control.driver.replica import Replica
 from prism_control.node.authority_exchange import AuthorityExchange
 from prism_control.node.own_authority import OwnAuthority
@@ -19,7 +20,6 @@ from prism_control.raft.types import Member
 from prism_control.scaling.authority import NodeAuthority
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
-from prism_control.transport.forwarding import ForwardServicer
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base.caller import ANONYMOUS, Caller
 from prism_daemon_base.grpc_server.call import ServerCall

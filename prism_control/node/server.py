@@ -59,8 +59,8 @@ from prism_control.storage.snapshots import SnapshotStore, encode_records
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base import memory, tracing
-from prism_daemon_base.grpc_server.relay.workers import Workers
 from prism_daemon_base.grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.workers import Workers
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.notifier import Notifier
 from prism_daemon_base.watchdog import Watchdog

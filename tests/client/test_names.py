@@ -21,6 +21,7 @@ CLI_VERBS = {"ls": "list", "info": "get", "rm": "delete"}
 COMBINED = {
     *("sandbox run", "sandbox shell", "sandbox cp", "sandbox explain", "sandbox url"),
     "sandbox allow",  # a part of UpdateSandbox
+    "node grant",  # CreateNodeGrant, which has no path in the REST API
     *("image warm", "image prune", "image build", "snapshot pull", "control-node info"),
     *("region info", "region leave", "sandbox top", "node top"),
     *("sandbox diff", "snapshot diff", "snapshot cat"),
@@ -28,7 +29,6 @@ COMBINED = {
 }
 #: Calls whose name has another noun than the one in front of the command, or none.
 OTHER_NOUN = {
-    "node grant": "CreateNodeGrant",
     "sandbox exec": "Exec",
     "sandbox execs": "ListExecs",
     "sandbox connections": "ListConnections",

@@ -24,7 +24,7 @@ from prism_contract.errors import (
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.calls import forward
 from prism_control.calls.forward import FORWARDED, Forwarder
-from prism_control.transport.forwarding import ForwardServicer
+from prism_control.calls.leader_stream import ForwardServicer
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.relay import back_end, frames
 from prism_daemon_base.grpc_server.server import RpcServer

@@ -74,3 +74,25 @@ def frames(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     while len(data) >= 9 and len(data) >= 9 + (size := int.from_bytes(data[:3])):
         yield data[3], int.from_bytes(data[5:9]), data[9 : 9 + size]
         data = data[9 + size :]
+
+
+#: HPACK: adds the header that follows to the table of the connection.
+KEEP = b"\x40"
+
+
+def expanding_calls(
+    path: str, count: int, field: tuple[bytes, bytes] = (b"a", b"x" * 3600), times: int = 4
+) -> Iterator[bytes]:
+    """Return calls with a few bytes each, whose headers have up to 15 KB.
+
+    HPACK sends a header once, and then only its number in the table. Each call also has a header of
+    its own.
+    """
+    pairs = (b":path", path.encode()), (b"content-type", b"application/grpc"), field
+    # POST, http and the authority "a". The others get the numbers 62 to 64, the last one first.
+    begin = b"\x83\x86\x01\x01a"
+    block = b"".join(KEEP + text(name) + text(value) for name, value in pairs)
+    for call in range(1, 2 * count, 2):
+        own = b"\0" + text(b"b") + text(b"%d" % call)
+        yield frame(HEADERS, END_HEADERS, call, begin + block + own)
+        block = b"\xc0\xbf" + b"\xbe" * times

@@ -14,14 +14,14 @@ from prometheus_client import CollectorRegistry
 
 from prism_contract.addresses import Address
 from prism_contract.limits import MIB
-from prism_daemon_base.grpc_server import headers
+from prism_daemon_base.grpc_server import headers, workers
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
-from prism_daemon_base.grpc_server.relay import frames, worker, workers
+from prism_daemon_base.grpc_server.relay import frames, worker
 from prism_daemon_base.grpc_server.relay.link import Link
 from prism_daemon_base.grpc_server.server import RpcServer
 from tests.unit.daemon_base.grpc_server import http2_client as client
 from tests.unit.daemon_base.grpc_server.guarded_server import METHOD
-from tests.unit.daemon_base.grpc_server.test_unauthenticated_memory import expanding_calls
+from tests.unit.daemon_base.grpc_server.http2_client import expanding_calls
 
 
 class _LargeResponses(cluster_pb2_grpc.ClusterServiceServicer):

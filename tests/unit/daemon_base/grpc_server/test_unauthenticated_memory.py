@@ -27,8 +27,6 @@ GROWTH_MAX = 40 * MIB
 _PATIENCE_S = 0.5
 _WATCH = "/grpc.health.v1.Health/Watch"
 _REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
-#: HPACK: adds the header that follows to the table of the connection.
-_KEEP = b"\x40"
 
 
 @pytest.fixture
@@ -62,24 +60,6 @@ def attack(attacker: socket.socket, parts: Iterable[bytes]) -> None:
                 received = received[-8:] + part
 
 
-def expanding_calls(
-    path: str, count: int, field: tuple[bytes, bytes] = (b"a", b"x" * 3600), times: int = 4
-) -> Iterator[bytes]:
-    """Return calls with a few bytes each, whose headers have up to 15 KB.
-
-    HPACK sends a header once, and then only its number in the table. Each call also has a header of
-    its own.
-    """
-    pairs = (b":path", path.encode()), (b"content-type", b"application/grpc"), field
-    # POST, http and the authority "a". The others get the numbers 62 to 64, the last one first.
-    begin = b"\x83\x86\x01\x01a"
-    block = b"".join(_KEEP + client.text(name) + client.text(value) for name, value in pairs)
-    for call in range(1, 2 * count, 2):
-        own = b"\0" + client.text(b"b") + client.text(b"%d" % call)
-        yield client.frame(client.HEADERS, client.END_HEADERS, call, begin + block + own)
-        block = b"\xc0\xbf" + b"\xbe" * times
-
-
 def check(
     server: AttackedServer, connections: Iterable[Iterable[bytes]], *, reads: bool = True
 ) -> None:
@@ -106,12 +86,12 @@ def check(
 
 
 def test_headers_that_grow_when_they_are_read(server: AttackedServer) -> None:
-    check(server, [expanding_calls(METHOD, 6000)])
+    check(server, [client.expanding_calls(METHOD, 6000)])
 
 
 def test_headers_of_calls_that_anybody_may_make(server: AttackedServer) -> None:
     request = health_pb2.HealthCheckRequest().SerializeToString()
-    calls = enumerate(expanding_calls(_WATCH, 600))
+    calls = enumerate(client.expanding_calls(_WATCH, 600))
     parts = [call + client.message(2 * number + 1, request) for number, call in calls]
     check(server, [parts] * 10)
 
@@ -151,7 +131,7 @@ def test_anonymous_clients_cannot_use_up_the_memory_for_new_clients(server: Atta
 def test_headers_that_the_server_remembers(server: AttackedServer) -> None:
     with connect(server) as attacker:
         # A short header takes much more memory than its text.
-        calls = list(expanding_calls(METHOD, 2000, (b"a", b""), 290))
+        calls = list(client.expanding_calls(METHOD, 2000, (b"a", b""), 290))
         for first in range(0, len(calls), 90):
             attack(attacker, calls[first : first + 90])
         check(server, [])
@@ -181,7 +161,7 @@ def test_floods_of_frames_that_need_an_answer(server: AttackedServer) -> None:
 
 
 def test_headers_of_calls_that_are_cancelled_at_once(server: AttackedServer) -> None:
-    calls = enumerate(expanding_calls(METHOD, 3000))
+    calls = enumerate(client.expanding_calls(METHOD, 3000))
     data = b"".join(
         call + client.frame(client.RST_STREAM, 0, 2 * number + 1, bytes(4))
         for number, call in calls

@@ -110,7 +110,7 @@ async def test_a_slow_commit_does_not_shorten_the_wait_for_the_start(
     monkeypatch.setattr(SandboxWaiter, "wait_started", wait_started := AsyncMock())
     leader.run(register(capacity=ResourceAmounts(64_000, 64 * GIB, 1024 * GIB, 8)))
     leader.begin(pb.CreateSandboxRequest(name="web", wait_until=pb.WAIT_UNTIL_STARTED))
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)  # a slow commit
     committed_s = await leader.commit_next()
     leader.place(leader.sandbox("web").id)
     assert pb.Sandbox.FromString(await leader.response()).state == pb.SANDBOX_STATE_SCHEDULED

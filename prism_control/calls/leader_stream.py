@@ -19,10 +19,9 @@ import grpc.aio
 from prism.raft.v1 import forward_pb2, forward_pb2_grpc
 
 from prism_contract.errors import NoLeaderError, OutcomeUnknownError, PrismError, TooManyCallsError
-from prism_contract.limits import MIB
+from prism_contract.limits import MESSAGE_BYTES_MAX, MIB
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
-from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_daemon_base.grpc_server import headers
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.connection import TOO_MANY_CALLS
@@ -33,6 +32,8 @@ from prism_daemon_base.grpc_server.server import RpcServer
 _METHOD: Final = "/prism.raft.v1.ForwardService/Forward"
 #: A message is full at this size, unless its only frame is larger.
 _MESSAGE_BYTES: Final = 1 * MIB
+#: The last frame of a full message can have the largest response.
+_RESPONSE_BYTES_MAX: Final = 2 * (_MESSAGE_BYTES + MESSAGE_BYTES_MAX)
 #: What a frame needs besides its request, its response, its metadata or its trailers.
 _FRAME_BYTES: Final = 128
 #: Retry hint for clients.
@@ -173,7 +174,7 @@ class LeaderStream:
         """Connect and pass calls, until cancelled or the connection is lost. Then fail the rest."""
         why = "the leader has changed, and the former leader did not answer"
         try:
-            stream = await open_stream(self.address, _METHOD, RAFT_MESSAGE_BYTES_MAX)
+            stream = await open_stream(self.address, _METHOD, _RESPONSE_BYTES_MAX)
             try:
                 async with asyncio.TaskGroup() as tasks:
                     writing = tasks.create_task(self._write(stream))
