@@ -52,7 +52,7 @@ class ForwardServicer(forward_pb2_grpc.ForwardServiceServicer):
     def __init__(self, api: RpcServer) -> None:
         self._api = api
 
-    async def Forward(  # type: ignore[override]  # it writes the responses itself
+    async def Forward(  # type: ignore[override]  # noqa: N802 - it writes the responses itself
         self, requests: AsyncIterator[forward_pb2.ForwardRequest], context: ServerCall
     ) -> None:
         """Serve the calls of a follower, and cancel those that are left when the stream ends."""
