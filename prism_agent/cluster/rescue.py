@@ -8,7 +8,7 @@ from pathlib import Path
 
 from prism.agent.v1 import agent_pb2
 
-from prism_agent.cluster.node_state import SessionRefusedError, change_state
+from prism_agent.cluster.node_state import SessionRefusedError, save_state
 from prism_agent.data.disks.block_map import map_of
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.rescue import link_base_snapshot, set_aside
@@ -57,7 +57,7 @@ class Rescue:
     def _end_network_rescue(self, done: asyncio.Future[bool]) -> None:
         if not done.cancelled() and done.result():
             with contextlib.suppress(SessionRefusedError):  # the next list tries it again
-                change_state(self._data, must_rescue_network_volumes=False)
+                save_state(self._data, must_rescue_network_volumes=False)
 
     def _set_aside(self, key: str, path: Path, blobs: Sequence[str] = ()) -> None:
         """Set a disk aside.
@@ -79,4 +79,4 @@ class Rescue:
             if key not in assigned and sandbox.phase is not Phase.DELETING:
                 blobs = self._sandboxes.layers_below(key)
                 self._set_aside(key, self._data.sandboxes / key / DISK, blobs)
-        change_state(self._data, must_rescue=False)
+        save_state(self._data, must_rescue=False)

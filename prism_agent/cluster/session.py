@@ -266,7 +266,7 @@ class Session:
                 await call.initial_metadata()
             async with asyncio.timeout(WELCOME_TIMEOUT_S):
                 first = await _read(call)
-            await self._handle_welcome(first, address, sent_s)
+            self._handle_welcome(first, address, sent_s)
             self._reports.resend()
             self._usage.restart()
             async with asyncio.TaskGroup() as group:
@@ -296,7 +296,7 @@ class Session:
         register.MergeFrom(self._node)
         return register
 
-    async def _handle_welcome(
+    def _handle_welcome(
         self, first: agent_pb2.SessionResponse, address: str, sent_s: float
     ) -> None:
         """Accept the leader's welcome, which begins the session.
@@ -319,10 +319,10 @@ class Session:
                 f"the control node belongs to cluster {welcome.cluster_id}, this node to "
                 f"{state.cluster_id}; to join another cluster, use a new --data-dir"
             )
-        await self._accept_term(welcome.term)
-        await self._accept_leadership(welcome)
+        self._accept_term(welcome.term)
+        self._accept_leadership(welcome)
         if state.cluster_id != welcome.cluster_id:
-            await save_state(self._data, cluster_id=welcome.cluster_id)
+            save_state(self._data, cluster_id=welcome.cluster_id)
         self._data.home.confirm()
         self._heartbeat_interval_s = max(0.05, welcome.heartbeat_interval.ToNanoseconds() / 1e9)
         self._first_assignments = []
@@ -337,7 +337,7 @@ class Session:
         self._metrics.control_session.set(1)
         logger.info("session", extra={"control": address, "term": welcome.term})
 
-    async def _accept_term(self, term: int) -> None:
+    def _accept_term(self, term: int) -> None:
         """Store the leader's term on disk, so that the agent refuses older leaders after a restart.
 
         Raises:
@@ -354,9 +354,9 @@ class Session:
             # enough, because the lost members may have held elections that the survivor does not
             # know of.
             is_recovered = known > 0 and term - known > common_limits.RECOVERY_TERMS // 2
-            await save_state(self._data, term=term, **(_RESCUE_STATE if is_recovered else {}))
+            save_state(self._data, term=term, **(_RESCUE_STATE if is_recovered else {}))
 
-    async def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
+    def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
         """Detect a control plane that was rolled back to an older copy without `prismd recover`.
 
         Normally, a new leader begins with all log entries that earlier leaders have applied.
@@ -366,7 +366,7 @@ class Session:
             return
         if welcome.start_index < state.index:
             logger.warning("the control plane has lost writes: this node keeps what it forgot")
-            await save_state(self._data, **_RESCUE_STATE)
+            save_state(self._data, **_RESCUE_STATE)
         # The next renewal of the lease writes these two fields to disk.
         state = self._data.state
         state.leadership_id = welcome.leadership_id
@@ -377,7 +377,6 @@ class Session:
             response = await _read(call)
             match response.WhichOneof("response"):
                 case "assignments":
-                    await self._accept_term(response.assignments.term)
                     self._apply_assignments(response.assignments)
                 case "heartbeat_ack":
                     self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
@@ -408,6 +407,7 @@ class Session:
         The leader begins with all assignments of this node. They may need several batches, of which
         the last one has `complete` set.
         """
+        self._accept_term(batch.term)
         self._data.state.index = batch.index
         for sandbox_id, span in batch.traces.items():
             tracing.remember(sandbox_id, span)

@@ -12,7 +12,6 @@ from prism_agent.linux.libc import check, libc
 from prism_agent.storage.home import Home
 from prism_contract.errors import StartupError
 from prism_contract.names import generate_id, generate_name
-from prism_contract.threads import start_in_thread
 from prism_daemon_base.files import write_atomically
 from prism_daemon_base.process import take_lock
 
@@ -140,7 +139,8 @@ class DataDirectory:
         """Write `state` to disk.
 
         Args:
-            durable: Survive a crash of the machine. That blocks: on the event loop, use `sync`.
+            durable: Survive a crash of the machine. Required for the term and the cluster ID, not
+                for the lease.
         """
         file = self.path / "node"
         content = msgspec.json.encode(self.state).ljust(_NODE_BYTES)
@@ -154,10 +154,6 @@ class DataDirectory:
             os.pwrite(descriptor, content, 0)
         finally:
             os.close(descriptor)
-
-    async def sync(self) -> None:
-        """Wait until what `save` has written survives a crash. A cancellation does not wait."""
-        await start_in_thread(sync_path, self.path / "node")
 
     def read_members(self) -> list[str]:
         """Return the addresses of the control nodes that an earlier agent process has stored."""

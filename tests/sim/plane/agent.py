@@ -76,9 +76,6 @@ class _DataDirectory:
     def save(self, durable: bool) -> None:
         """Do nothing: the state object itself survives a crash."""
 
-    async def sync(self) -> None:
-        """Do nothing, as `save` does."""
-
 
 class _Gauge:
     def set(self, value: float) -> None:

@@ -10,8 +10,7 @@ from unittest.mock import Mock
 import pytest
 from prism.agent.v1.agent_pb2 import VolumeList
 
-from prism_agent.cluster.node_state import save_state
-from prism_agent.cluster.rescue import Rescue
+from prism_agent.cluster.rescue import Rescue, save_state
 from prism_agent.data.disks import network_volumes
 from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
 from prism_agent.data.disks.volumes import keep_releasing
@@ -203,7 +202,7 @@ async def test_a_volume_that_the_leader_may_have_forgotten_is_set_aside(tmp_path
     node = Node(tmp_path, "one")
     data = DataDirectory(tmp_path / "data")
     write(disk := node.open(1), b"old")
-    await save_state(data, must_rescue_network_volumes=True)
+    save_state(data, must_rescue_network_volumes=True)
     Rescue(data, Mock(), Mock(network=node.volumes)).apply_volume_list(VolumeList())
     await until(lambda: not data.state.must_rescue_network_volumes)
     data.close()
