@@ -28,9 +28,11 @@ IPV6: Final = "fd00:214::{}/64"
 class Machine:
     """One machine. Commands run in its home directory, without any setting of Prism."""
 
-    def __init__(self, home: Path, hosts: Path, stack: ExitStack) -> None:
+    def __init__(self, home: Path, address: str, hosts: Path, stack: ExitStack) -> None:
         self.name = home.name
         self.home = home
+        #: Its address in the first network.
+        self.address = address
         self.log = home / "log"
         self._daemons: list[subprocess.Popen[bytes]] = []
         home.mkdir()
@@ -138,7 +140,8 @@ def machines(
             known += [(name, "127.0.1.1"), ("localhost", "127.0.0.1")]
             hosts = directory / f"{name}.hosts"
             hosts.write_text("".join(f"{address} {host}\n" for host, address in known))
-            made.append(new := Machine(directory / name, hosts, stack))
+            first = next(str(address.ip) for host, address in addresses if host == name)
+            made.append(new := Machine(directory / name, first, hosts, stack))
             link = f"ip link add v{number} up master br0 type veth peer eth0 netns {new.pid}"
             subprocess.run(("nsenter", f"--target={bridge}", "--net", *link.split()), check=True)
             for own in (address for host, address in addresses if host == name):
