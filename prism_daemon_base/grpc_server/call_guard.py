@@ -90,8 +90,9 @@ Route = Callable[[str, Any, ServerCall, Any], Awaitable[tuple[Any, Any]]]
 class CallGuard:
     """Checks each caller, limits calls, turns errors into gRPC statuses, and counts calls.
 
-    Every call of every service passes through here. The guard wraps handlers; it is not a gRPC
-    interceptor, because an interceptor costs an extra coroutine and handler lookup per call.
+    Every call passes through here, except the calls in groups: `relay/groups.py` does the same for
+    them, so a new check belongs there too. The guard wraps handlers; it is not a gRPC interceptor,
+    because an interceptor costs an extra coroutine and handler lookup per call.
 
     Args:
         metrics: Counts the calls.
