@@ -159,7 +159,11 @@ def measure(case: Case, load: Load, *, is_limited: bool) -> dict[str, float]:
     with (
         tempfile.TemporaryDirectory() as directory,
         Cluster(
-            Path(directory), 3, CLOSED, f"--api-workers={case.workers}", prelude=PRELUDE
+            Path(directory),
+            3,
+            CLOSED,
+            f"--api-workers={case.workers}",
+            prelude=PRELUDE if is_limited else "",
         ) as cluster,
         contextlib.closing(SimulatedAgents(cluster, AGENTS)) as agents,
         _endpoint(case.endpoint, cluster, Path(directory)) as address,

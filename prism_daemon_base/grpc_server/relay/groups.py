@@ -117,9 +117,15 @@ class GroupedCall(ServerCall):
     def close(self) -> None:
         """End the call, because its client does not wait any more."""
         if self.limit_key is None:
+            self.data = b""  # it may wait for `updating`, and no limit counts it any more
             super().close()
         else:
             self.fail(grpc.StatusCode.CANCELLED, "")
+
+    def fail_deadline(self) -> None:
+        """End the call, and free its request."""
+        super().fail_deadline()
+        self.data = b""
 
 
 @lru_cache(maxsize=1)
@@ -285,7 +291,7 @@ class CallGroups:
 
         try:
             await loop_turns.metered(serve())
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the callers get it
+        except (Exception, BaseExceptionGroup, asyncio.CancelledError) as error:  # noqa: BLE001
             _refuse_rest(calls, error)
 
     async def serve_alone(
