@@ -689,6 +689,24 @@ class Connection:
             self._durable_steps.pop(sandbox_id, None)  # if that step is lost, the error says so
         return error
 
+    @contextmanager
+    def reporting_if_raised(self, sandbox_id: str) -> Iterator[None]:
+        """Count a recovery as reported only if its error leaves the block.
+
+        For a block that can drop an error: it has tasks, or cleans up after another error. The next
+        call then gets the report again.
+        """
+        token = is_background.set(True)
+        try:
+            try:
+                yield
+            finally:
+                is_background.reset(token)
+        except RemoteError as error:
+            if error.metadata.get("sandbox_id") == sandbox_id:
+                self._count_recoveries(error)
+            raise
+
     def note_durable_step(self, sandbox_id: str, step: int) -> None:
         """Remember the `durable_step` of a response, so that a later call notices its loss."""
         if sandbox_id in self.recoveries and step > self._durable_steps.get(sandbox_id, 0):

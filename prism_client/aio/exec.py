@@ -264,7 +264,7 @@ class AsyncExec(HintsMixin):
                     raise
 
         # The node must know that the output is being read before it gets the input.
-        with self._reading():
+        with self._reading(), self._connection.reporting_if_raised(self._sandbox):
             loop = asyncio.get_running_loop()
             sending = loop.create_task(send())
             waiting = loop.create_task(self.wait(output_limit=output_limit))
@@ -334,6 +334,10 @@ class AsyncExec(HintsMixin):
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        with self._connection.reporting_if_raised(self._sandbox):
+            await self._end_block(error)
+
+    async def _end_block(self, error: BaseException | None) -> None:
         try:
             if self._exit is None and not self._is_lost:
                 if await complete(self.kill, after=error) is not None or self._is_disconnected:

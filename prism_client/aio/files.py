@@ -48,6 +48,7 @@ class AsyncFiles(HintsMixin):
         self._connection = connection
         self._sandbox = sandbox
         self._known_recoveries = known_recoveries
+        self._reporting_if_raised = partial(connection.reporting_if_raised, sandbox)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._sandbox}>"
@@ -262,7 +263,7 @@ class AsyncFiles(HintsMixin):
         copy = partial(
             run_copy, self._connection, lambda it: it.upload(os.fspath(source), self._sandbox, path)
         )
-        with send_known_recoveries(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()), self._reporting_if_raised():
             try:
                 result = await copy()
             except NotFoundError:
@@ -305,7 +306,7 @@ class AsyncFiles(HintsMixin):
             ClientError: The files exceed `limit`; the reason is FILE_TOO_LARGE. Those that were
                 copied until then stay.
         """
-        with send_known_recoveries(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()), self._reporting_if_raised():
             result = await run_copy(
                 self._connection,
                 lambda it: it.download(self._sandbox, path, os.fspath(destination), limit=limit),

@@ -11,7 +11,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.rpc import status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.connection import Connection, Reconnection, is_background
 from prism_client.aio.links import Link
 from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest, wait_for_steps
 from prism_client.aio.watching import (
@@ -257,6 +257,7 @@ class ExecStream:
                 )
 
     async def _send_reading_state(self) -> None:
+        is_background.set(True)
         sent_state: bool | None = None
         # After an error, the next stream sends the state in its first request.
         with suppress(RemoteError):
@@ -603,6 +604,7 @@ class ExecStream:
 
     async def _repeat_input(self, call: RequestStream, lost: list[tuple[bytes, int]]) -> None:
         """Send lost input, and the end of the input if it was reached."""
+        is_background.set(True)
         with suppress(RemoteError):  # `receive` sees that the connection broke again
             for piece, sequence in lost:
                 await call.write(self._request_type(stdin=piece, stdin_sequence=sequence))

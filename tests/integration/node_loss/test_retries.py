@@ -52,6 +52,41 @@ async def _a_helper_is_told_but_not_a_probe(lab: Lab, fault: Fault) -> None:
     await fault()
 
 
+async def _a_cleanup_leaves_the_report(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec(_SERVER)
+    process = await sandbox.start_exec("sleep 700", buffered=True)
+    await fault()
+    with pytest.raises(KeyError):
+        async with process:  # its end meets the loss, but must raise the error of the block
+            raise KeyError
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await sandbox.exec("true")
+    await sandbox.exec("true")
+    await fault()
+
+
+async def _a_command_with_input_is_told_once(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec(_SERVER)
+    process = await sandbox.start_exec("cat", stdin=True)
+    await fault()
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await process.communicate("text")
+    await sandbox.exec("true")
+    await fault()
+
+
+async def _a_copy_is_told_once(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec(_SERVER)
+    await fault()
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await sandbox.files.upload(__file__, "/tmp/copy")
+    await sandbox.exec("true")
+    await fault()
+
+
 async def _begin_upload(sandbox: AsyncSandbox) -> RequestStream:
     entry = tarfile.TarInfo("part")
     entry.type = tarfile.DIRTYPE
@@ -105,6 +140,9 @@ async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int)
     cases = (
         _a_read_gets_its_lost_report_again,
         _a_helper_is_told_but_not_a_probe,
+        _a_cleanup_leaves_the_report,
+        _a_command_with_input_is_told_once,
+        _a_copy_is_told_once,
         _a_cancelled_upload_does_not_run_again,
         _nor_does_an_upload_whose_agent_restarts,
         _nor_does_a_call_whose_key_was_evicted,
