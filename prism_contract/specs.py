@@ -43,8 +43,8 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
         if isinstance(value, Message) and field.name != "limits":
             spec.ClearField(field.name)  # type: ignore[arg-type]
     # The original's paths and secrets are normalised already, but those of the changes are not.
-    paths = {posixpath.normpath(mount.path) for mount in changes.volumes}
-    paths |= {posixpath.normpath(mount.path) for mount in changes.mounts}
+    paths = {_normalised(mount.path) for mount in changes.volumes}
+    paths |= {_normalised(mount.path) for mount in changes.mounts}
     spec.ClearField("volumes")
     spec.volumes.extend(mount for mount in original.volumes if mount.path not in paths)
     spec.ClearField("mounts")
@@ -57,6 +57,11 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     if "repeat_with_network" in changes.reset:  # otherwise the project's default would set it again
         spec.reset.append("repeat_with_network")
     return spec
+
+
+def _normalised(path: str) -> str:
+    # `normpath` would keep two slashes at the start.
+    return posixpath.normpath("/" + path.lstrip("/"))
 
 
 def reset(spec: pb.SandboxSpec, paths: Sequence[str]) -> None:

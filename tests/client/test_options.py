@@ -232,9 +232,10 @@ def test_a_sandbox_can_claim_a_timeout_of_a_command_that_has_none() -> None:
         check_time_limits(Result(137, reason="TIMEOUT"), None)
 
 
-def test_changes_of_a_copy_need_not_be_written_as_the_original_stores_them() -> None:
+@pytest.mark.parametrize("path", ["/data/", "//data"])
+def test_changes_of_a_copy_need_not_be_written_as_the_original_stores_them(path: str) -> None:
     original = pb.SandboxSpec(
         volumes=[{"name": "old", "path": "/data"}], secrets=[{"name": "KEY", "env": "KEY"}]
     )
-    changes = pb.SandboxSpec(volumes=[{"name": "new", "path": "/data/"}], secrets=[{"name": "KEY"}])
+    changes = pb.SandboxSpec(volumes=[{"name": "new", "path": path}], secrets=[{"name": "KEY"}])
     assert inherit(original, changes) == changes
