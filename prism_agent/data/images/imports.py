@@ -23,6 +23,7 @@ from prism_agent.data.images.worker.protocol import ArchivedImage
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import IMPORTED_MAX
+from prism_contract.threads import run_in_thread
 from prism_daemon_base.objects import known_as, object_reference
 from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
@@ -160,4 +161,7 @@ async def _opened(store: ImageStore, path: Path, owner: str) -> AsyncIterator[IO
         contextlib.ExitStack() as stack,
     ):
         archive = open_archive(path, store.scratch, check)
-        yield await store.transfers.workers.run(owner, stack.enter_context, archive)
+        try:
+            yield await store.transfers.workers.run(owner, stack.enter_context, archive)
+        finally:
+            await run_in_thread(stack.close)  # it takes long to remove a large file

@@ -2,18 +2,22 @@
 
 import asyncio
 import bz2
+import contextlib
 import gzip
 import json
 import lzma
 import os
 import subprocess
 import tarfile
+import threading
+from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
 import pytest
 import zstandard
 
-from prism_agent.data.images import sending
+from prism_agent.data.images import imports, sending
 from prism_agent.data.images.imports import import_archive, import_rootfs
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker import process as worker
@@ -72,6 +76,23 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
     (stored,) = store.list()
     assert len(stored.references) == 5
     assert read(stored.image, "etc/issue") == b"hello"
+
+
+async def test_event_loop_does_not_remove_a_decompressed_archive(
+    store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_event_loop = []
+
+    @contextlib.contextmanager
+    def open_archive(path: Path, *_: object) -> Iterator[IO[bytes]]:
+        with path.open("rb") as content:
+            yield content
+        on_event_loop.append(threading.current_thread() is threading.main_thread())
+
+    monkeypatch.setattr(imports, "open_archive", open_archive)
+    (tmp_path / "file").write_bytes(layer([file("a")]))
+    await import_rootfs(store, tmp_path / "file", "localhost/minimal:1")
+    assert on_event_loop == [False]
 
 
 @pytest.mark.parametrize(
