@@ -22,6 +22,8 @@ TAR_ERRORS: Final = (
     IndexError,
     OverflowError,
 )
+#: How gzip and xz report a wrong checksum. Harmless data after an archive has the same error type.
+_WRONG_CHECKSUM: Final = ("CRC check failed", "Corrupt input data")
 
 
 class _Content:
@@ -101,11 +103,11 @@ def read_members(
 
 
 def _verify_checksum(content: _Content) -> None:
-    """Read the padding after the archive, because gzip checks the data only at its very end."""
+    """Read the padding after the archive, because gzip and xz check the data only at its end."""
     try:
         content.seek(content.tell() + CHUNK_BYTES_MAX)
     except ValueError as error:
-        if str(error).startswith("CRC check failed"):  # other data after an archive does no harm
+        if str(error).startswith(_WRONG_CHECKSUM):
             raise
 
 

@@ -26,7 +26,7 @@ def check_unpacked_size(path: Path, limit_bytes: int) -> None:
     a hard link counts as a copy, and a symbolic link that may be too long is refused.
     """
     try:
-        # Harbor needs valid gzip. `read_members` accepts other formats, and stops before the CRC.
+        # Harbor needs valid gzip. `read_members` accepts other formats, and a missing end.
         with gzip.open(path) as stream:
             while stream.read(MIB):
                 check_size("the unpacked copy", stream.tell(), limit_bytes)

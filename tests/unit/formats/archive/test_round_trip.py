@@ -2,7 +2,9 @@
 
 import gzip
 import io
+import lzma
 import os
+import random
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -205,4 +207,14 @@ def test_damaged_data_in_a_gzip_archive_is_noticed(tmp_path: Path) -> None:
     data = gzip.compress(b"".join(part.data for part in pack(tmp_path / "file")), compresslevel=0)
     check_archive(io.BytesIO(data + b"a signature"), MIB)
     with pytest.raises(ValueError, match="CRC"):
+        check_archive(io.BytesIO(data.replace(b"original", b"replaced")), MIB)
+
+
+def test_damaged_data_in_an_xz_archive_is_noticed(tmp_path: Path) -> None:
+    # xz stores random data as it is, so only the checksum at the end shows the change.
+    noise = random.Random(0).randbytes(400_000)
+    (tmp_path / "file").write_bytes(noise[:200_000] + b"original" + noise[200_000:])
+    data = lzma.compress(b"".join(part.data for part in pack(tmp_path / "file")))
+    check_archive(io.BytesIO(data + b"a long signature"), MIB)
+    with pytest.raises(ValueError, match="Corrupt"):
         check_archive(io.BytesIO(data.replace(b"original", b"replaced")), MIB)
