@@ -25,7 +25,7 @@ _OPTIONS: Final = (
 )  # fmt: skip
 #: A stop fails if the agent still runs this long after SIGTERM.
 _STOP_TIMEOUT_S: Final = 30.0
-_AGENT: Final = (sys.executable, "-c", "from prism_agent.main import main; main()")
+_AGENT: Final = (sys.executable, "-P", "-c", "from prism_agent.main import main; main()")
 
 
 def _pid(directory: Path) -> int:

@@ -30,3 +30,14 @@ def test_a_directory_stays_until_its_sandboxes_are_removed(
         assert "may have left sandboxes" in local.fail("stop", "cpu-1")
     local.succeed("stop", "cpu-1")
     assert not list(tmp_path.iterdir())
+
+
+def test_agents_import_no_modules_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "prism_agent.py").write_text("raise SystemExit('the wrong module')")
+    (tmp_path / "cpu-1").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path))
+    Provider("local", {}).succeed("stop", "cpu-1")
+    assert not (tmp_path / "cpu-1").exists()
