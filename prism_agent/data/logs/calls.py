@@ -60,7 +60,7 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
 def _decode(kind: type[_Struct], data: bytes, invalid: _Struct) -> _Struct:
     try:
         return msgspec.msgpack.decode(data, type=kind) if data else kind()
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, ValueError, RecursionError):
         return invalid
 
 

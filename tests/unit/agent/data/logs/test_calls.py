@@ -81,8 +81,11 @@ def test_the_programs_of_a_turn_are_no_loss_after_its_agent_has_ended(log: LogWr
     assert _recover(log, files_step=3).admit(Attempt(), 0) is None
 
 
-def test_a_checkpoint_that_cannot_be_read_is_a_loss(log: LogWriter) -> None:
-    append_checkpoint(log, _STREAM, b"garbage", 0)
+@pytest.mark.parametrize(
+    "data", [b"garbage", b"\x81\xa1x" + b"\x91" * 500_000 + b"\0"], ids=["garbage", "nested"]
+)
+def test_a_checkpoint_that_cannot_be_read_is_a_loss(log: LogWriter, data: bytes) -> None:
+    append_checkpoint(log, _STREAM, data, 0)
     assert _recover(log, files_step=0).admit(Attempt(), 0).loss.has_gap
 
 
