@@ -26,13 +26,14 @@ from google.protobuf.message import Message
 from prism.sandbox.v1.sandbox_pb2 import BatchCreateSandboxesRequest, CreateSandboxRequest
 
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
-from prism_contract.errors import PrismError, StartupError
+from prism_contract.errors import InvalidArgumentError, PrismError, StartupError
 from prism_contract.limits import (
     BATCH_ITEMS_MAX,
     MOUNTS_MAX,
     SECRETS_PER_SANDBOX_MAX,
     VOLUMES_PER_SANDBOX_MAX,
 )
+from prism_contract.model_urls import parse_model_url
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.log_writer import StreamWriter
@@ -351,6 +352,11 @@ def _to_text(field: Any, value: str | bytes | int) -> str | int:
         return value if known is None else str(known.name)
     if isinstance(value, int):
         return value
+    if field.name == "model":
+        try:
+            parse_model_url(value)
+        except InvalidArgumentError:
+            return "(an invalid URL)"  # its user or its query may contain a key
     length_max = _PATH_LENGTH_MAX if field.name.endswith("path") else _TEXT_LENGTH_MAX
     # Some requests have a token, and a user may pass one by mistake where a name belongs.
     text = _TOKEN.sub("(a token)", value[:length_max])

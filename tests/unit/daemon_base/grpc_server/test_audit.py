@@ -320,3 +320,19 @@ def test_the_line_of_a_huge_batch_is_bounded_and_says_so() -> None:
     target = target_of_batch(*({"image": f"{number:0300}"} for number in range(1000)))
     assert target["truncated"] is True
     assert len(json.dumps(target)) < 150_000
+
+
+@pytest.mark.parametrize(
+    ("model", "written"),
+    [
+        ("https://api.example.com/v1", "https://api.example.com/v1"),
+        (f"https://me:{SECRET}@api.example.com", "(an invalid URL)"),
+        (f"https://api.example.com/v1?key={SECRET}", "(an invalid URL)"),
+    ],
+)
+async def test_a_key_in_the_url_of_a_model_is_not_written(
+    server: Server, model: str, written: str
+) -> None:
+    await server.stub.CreateSandbox(pb.CreateSandboxRequest(spec={"model": model}), timeout=30)
+    (line,) = await server.lines(1)
+    assert line["target"]["model"] == written
