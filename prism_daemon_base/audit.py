@@ -63,6 +63,8 @@ _ATTACHED: Final = {"secrets": "name", "volumes": "name", "mounts": "image"}
 _ATTACHED_MAX: Final = max(MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX)
 #: The fields with network rules.
 _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
+#: The targets in a spec. A batch lists their values under the plural of the name.
+_BATCH_TARGETS: Final = frozenset({"image", "model"})
 #: Names, rules and ports of a batch that are read, including repeated ones. This bounds the work.
 _BATCH_VALUES_MAX: Final = 50_000
 #: Total length of the different names and rules of a batch. This bounds the size of its line.
@@ -311,7 +313,7 @@ def _copy_fields(
 
 
 def _batch_targets(requests: Sequence[CreateSandboxRequest]) -> dict[str, object]:
-    """Return the images, objects and rules that a batch of creates uses, each only once."""
+    """Return the images, models, objects and rules that a batch of creates uses, each once."""
     found: dict[str, set[str]] = {}
     marks: dict[str, object] = {}
     count = 0
@@ -321,9 +323,9 @@ def _batch_targets(requests: Sequence[CreateSandboxRequest]) -> dict[str, object
             marks["truncated"] = True
             break
         used: dict[str, Any] = {}
-        _copy_fields(spec, used, frozenset({"image"}), _REQUEST_PARTS)
-        if "image" in used:
-            used["images"] = [used.pop("image")]
+        _copy_fields(spec, used, _BATCH_TARGETS, _REQUEST_PARTS)
+        for name in sorted(_BATCH_TARGETS.intersection(used)):
+            used[f"{name}s"] = [used.pop(name)]
         for name, texts in used.items():
             known = found.setdefault(name, set())
             count += sum(1 + text.count(",") for text in texts)

@@ -336,3 +336,9 @@ async def test_a_key_in_the_url_of_a_model_is_not_written(
     await server.stub.CreateSandbox(pb.CreateSandboxRequest(spec={"model": model}), timeout=30)
     (line,) = await server.lines(1)
     assert line["target"]["model"] == written
+
+
+def test_a_batch_of_creates_names_its_models() -> None:
+    """A sandbox can reach its model, even without a network rule."""
+    target = target_of_batch({"model": "https://b.org"}, {"model": "https://a.org"}, {})
+    assert target == {"models": ["https://a.org", "https://b.org"]}
