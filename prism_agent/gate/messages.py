@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from prism_agent.gate.model import CALLS_NAMED_MAX, Exposure, Loss, Refusal
+from prism_agent.gate.model import CALLS_KEPT_MAX, CALLS_NAMED_MAX, Exposure, Loss, Refusal
 from prism_daemon_base.programs import MORE
 
 _INTERRUPTED: Final = "was interrupted, and its changes are undone: run it again"
@@ -76,7 +76,8 @@ def explain(refusal: Refusal, key: int) -> str:
     text = describe(refusal.loss)
     if any(it.key == key for it in refusal.loss.calls[:CALLS_NAMED_MAX]):
         return text
-    if refusal.may_have_run or refusal.loss.has_call(key):
+    may_be_cut = len(refusal.loss.calls) >= CALLS_KEPT_MAX
+    if refusal.may_have_run or refusal.loss.has_call(key) or (key and may_be_cut):
         return f"{text}. This call may have run: check its effect"
     return f"{text}. This call was not carried out: repeat it"
 

@@ -7,6 +7,7 @@ from prism_agent.gate.messages import describe, explain
 from prism_agent.gate.model import (
     CALLS_KEPT_MAX,
     Attempt,
+    Call,
     Checkpoint,
     Exposure,
     Finished,
@@ -167,3 +168,9 @@ def test_a_forged_checkpoint_with_many_reports_blocks_no_call() -> None:
     )
     assert ledger.admit(Attempt(), 0)
     assert ledger.admit(Attempt(), 0) is None
+
+
+def test_a_call_that_a_full_loss_has_dropped_is_not_said_to_be_undone() -> None:
+    full = Loss(calls=tuple(Call(it + 2, "", Exposure.NETWORK) for it in range(CALLS_KEPT_MAX)))
+    loss = full | Loss(calls=(Call(1, "pay", Exposure.NETWORK),))
+    assert "This call may have run" in explain(Refusal(loss, False, False), 1)
