@@ -183,6 +183,8 @@ class AgentService(PortService):
             started = _started_response(exec_)
             is_complete = start.inline_result and streams.add_result(exec_, started.started)
             yield started
+            if is_complete:
+                execs.output_was_read(exec_)
             if is_complete or start.detach:
                 return
             if only_reads and not start.skip_unread_output:
@@ -216,7 +218,9 @@ class AgentService(PortService):
             await command.release_result(exec_)
         command.describe(started.started)
         yield started
-        if not (is_complete or start.detach):
+        if is_complete:
+            command.execs.output_was_read(exec_)
+        elif not start.detach:
             source = _stream(command.execs, exec_, command.after_sequence, requests, start)
             async for response in command.responses(exec_, source):
                 yield response

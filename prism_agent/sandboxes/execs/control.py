@@ -210,9 +210,14 @@ class ExecControl(NextChange):
         has_read_all = header and header.state is State.DRAINED and offset >= header.drained_head
         if exec_.readers:
             self._update_window(exec_)
-        elif has_read_all and exec_.may_wait_for_clients:
-            self._set_window(exec_, protocol.OVERWRITE)  # for its background processes
+        elif has_read_all:
+            self.output_was_read(exec_)
         self._start_timers(exec_)
+
+    def output_was_read(self, exec_: Exec) -> None:
+        """Let the background processes of an ended exec go on, unless a client still follows it."""
+        if exec_.may_wait_for_clients and not exec_.readers:
+            self._set_window(exec_, protocol.OVERWRITE)
 
     def _restore_window(self, exec_: Exec) -> None:
         """Send the window again after a reconnect. Clients may have read more in the meantime."""

@@ -5,11 +5,13 @@ import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from signal import SIGKILL
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.api.execs import AgentService
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Event, Message, State
 from prism_agent.sandboxes.execs.manager import ExecManager
@@ -146,5 +148,27 @@ async def test_background_processes_continue_when_nobody_waits_for_the_output_of
     if has_client:
         execs.set_reader_offset(exec_, "client", 0)
         execs.remove_reader(exec_, "client")
+    number = exec_.record.number
+    await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
+
+
+async def test_background_processes_continue_after_a_result_in_the_first_response(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ATTACH_GRACE_S", 3600)
+    start = sandbox_pb2.ExecStart(argv=["sleep"], request_id="rq-1")
+    exec_ = await execs.start(start)
+    set_state(exec_, State.DRAINED)
+    exec_.refresh()
+    execs.settle(exec_)
+    monkeypatch.setattr(execs, "start", AsyncMock(return_value=exec_))
+    start.inline_result = True
+
+    async def requests() -> AsyncIterator[sandbox_pb2.ExecRequest]:
+        yield sandbox_pb2.ExecRequest(start=start)
+
+    sandboxes = AsyncMock(execs=lambda _: execs, histories=AsyncMock(gate=lambda _: None))
+    (only,) = [it async for it in AgentService(sandboxes, Mock()).Exec(requests(), Mock())]
+    assert only.started.HasField("exit")
     number = exec_.record.number
     await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
