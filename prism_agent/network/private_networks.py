@@ -27,13 +27,13 @@ from prism_agent.linux.network_namespace import (
     run_in_new_thread,
 )
 from prism_agent.network import namespace, policy, tools
-from prism_agent.network.policy import PEER, PEER_ADDRESSES, Policy
+from prism_agent.network.policy import MODEL_PORT, PEER, PEER_ADDRESSES, Policy
 from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
 from prism_contract.threads import run_in_thread
 
 #: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
-_TPROXY_PORT: Final = 4
+_TPROXY_PORT: Final = MODEL_PORT + 1
 #: Connections that can wait at that port until they are accepted.
 _BACKLOG: Final = 512
 
