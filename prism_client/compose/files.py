@@ -130,8 +130,8 @@ class Loader:
 
     def __init__(self) -> None:
         self._parser = Parser()
-        #: For each service, secret and config, the root directory of the files that name it.
-        self._roots: dict[str, Path] = {}
+        #: For each service, secret and config, the root and the owner of the files that name it.
+        self._roots: dict[str, tuple[Path, Path]] = {}
         #: The files that `extends` names. Each counts towards the size limit only once.
         self._extended: dict[tuple[Path, Expander], Document] = {}
 
@@ -175,9 +175,10 @@ class Loader:
             names += [f"{kind}.{name}" for name in contents.get(kind) or {}]
             for service in contents["services"].values():
                 names += [f"{kind}.{each['source']}" for each in service.get(kind) or []]
-        root = scope.owner or scope.root
+        # The root counts too: a second `include` of a file could mix in the includer's own code.
+        origin = (scope.root, scope.owner or scope.root)
         for name in names:
-            if self._roots.setdefault(name, root) != root:
+            if self._roots.setdefault(name, origin) != origin:
                 raise ComposeError(
                     f"{name}: belongs to an included file outside of the directory of the compose "
                     "file, so no other file can change or use it"

@@ -444,6 +444,14 @@ def test_a_project_directory_gives_no_access_to_an_included_project(directory: P
             read(directory, f"{include}\nservices: {{{thief}}}")
 
 
+def test_a_second_include_cannot_replace_the_code_of_an_included_project(directory: Path) -> None:
+    (directory.parent / "other.yaml").write_text("services: {db: {build: ., env_file: db.env}}")
+    (directory.parent / "db.env").write_text("KEY=private")
+    (directory / "db.env").write_text("")
+    with pytest.raises(ComposeError, match="belongs to an included file"):
+        read(directory, "include: [../other.yaml, {path: ../other.yaml, project_directory: .}]")
+
+
 @pytest.mark.parametrize(
     ("value", "expected"),
     [("later.env", {"A": "2", "B": "1", "C": "0"}), ("!reset []", {"C": "0"})],
