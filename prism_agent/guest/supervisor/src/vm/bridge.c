@@ -189,6 +189,10 @@ static void take_header(struct exec *exec, const struct ring_header *told)
 static void take_status(const char *data)
 {
     static bool has_booted;
+    /* The timeout of a saved exec can cause a status before FRAME_RESUME. FRAME_CLOCK would then thaw
+     * the programs. The guest sends its status again when it has resumed. */
+    if (is_adopting)
+        return;
     if (!has_booted) {
         send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0);
         /* Peers wait until now. In a saved machine, FRAME_RESUME would end an earlier stream, and

@@ -18,6 +18,7 @@
 
 #define POLL_MS 100
 
+bool is_adopting;
 static int saving_fd = -1;
 /* The number of the last FRAME_HOLD. The response to an earlier one may still arrive. */
 static uint64_t holds;
@@ -114,6 +115,7 @@ static int adopt_exec(const struct saved_exec *saved, int *ring)
     exec->stdin_write = input[1];
     exec->deadline_ns = saved->left_ns ? now_ns(CLOCK_MONOTONIC) + saved->left_ns : 0;
     *ring = -1;
+    is_adopting = true;
     write_header(exec);
     return 0;
 }
@@ -126,6 +128,7 @@ static int resume(int settings)
     send_spec(settings);
     send_frame(FRAME_RESUME, now_ns(CLOCK_REALTIME), seed, sizeof seed);
     awaits_resume = true;
+    is_adopting = false;
     return 0;
 }
 

@@ -4,6 +4,9 @@
 
 #include "channel.h"
 
+/* True from the first saved exec that the bridge adopts, until it has queued FRAME_RESUME. */
+extern bool is_adopting;
+
 /* Accept the agent's connection. It replaces an earlier one. */
 void accept_saving(int listen_fd);
 /* Handle a request on it. For SAVING_HOLD, this returns only when the hold is over. Meanwhile it calls

@@ -18,6 +18,7 @@ from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.vm.guest import STREAMS_SOCKET, open_stream
+from prism_agent.runtime.vm.monitor import connect
 from tests.rigs.waiting import until
 from tests.unit.agent.guest.supervisor.supervised import ISOLATED, RING_BYTES, output_of
 
@@ -30,9 +31,16 @@ TAKEN = 4
 CLOSE = 5
 OPEN = 6
 EXEC = 9
+CLOCK = 10
+OVERDUE = 11
 STDOUT = 12
 HEADER = 14
 STATUS = 15
+RESUME = 19
+#: `enum saving_kind` and `struct saving_request` in src/vm/agent.h, up to the header of the exec.
+SAVING_ADOPT = 3
+SAVING_RESUME = 4
+SAVING_REQUEST = struct.Struct("=QQQI4x")
 
 
 class Bridge:
@@ -63,6 +71,7 @@ class Bridge:
         for each in passed:
             os.close(each)
         self.events: list[Message] = []
+        self.received_kinds: list[int] = []
         self.client = SupervisorClient(self.events.append, lambda: None)
         self.ring = Ring.create(directory / "1.ring", RING_BYTES)
 
@@ -87,6 +96,7 @@ class Bridge:
         while True:
             kind, size, number = FRAME.unpack(await self.reader.readexactly(FRAME.size))
             data = await self.reader.readexactly(size)
+            self.received_kinds.append(kind)
             if kind == wanted:
                 return number, data
 
@@ -177,6 +187,30 @@ async def test_a_peer_waits_until_the_guest_has_booted_or_resumed(bridge: Bridge
         await bridge.send(STATUS, 0, bytes(24))
         _, purpose = await bridge.receive(OPEN)
     assert int.from_bytes(purpose[:2], "little") == bridge.peers_address[1]
+
+
+async def test_a_saved_exec_that_times_out_does_not_thaw_the_programs_before_the_resume(
+    bridge: Bridge,
+) -> None:
+    """The guest reports the killed process. CLOCK would let the others run with the old seed."""
+    header = dict.fromkeys(wire.RingHeaderFields._fields, 0)
+    header |= {"state": State.RUNNING, "capacity": RING_BYTES}
+    overdue = SAVING_REQUEST.pack(SAVING_ADOPT, 2, 1, 0) + wire.RING_HEADER.pack(*header.values())
+    with (
+        contextlib.closing(Ring.create(bridge.directory / "2.ring", RING_BYTES)) as ring,
+        connect(bridge.directory / "saving", socket.SOCK_SEQPACKET) as saving,
+        open(os.devnull, "rb") as settings,  # noqa: ASYNC230
+    ):
+        socket.send_fds(saving, [overdue], [ring.fileno()])
+        assert await asyncio.to_thread(saving.recv, 8) == bytes(8)
+        await bridge.receive(OVERDUE)
+        await bridge.send(STATUS, 0, bytes(24))
+        await bridge.end()  # so the bridge has handled the status
+        socket.send_fds(saving, [SAVING_REQUEST.pack(SAVING_RESUME, 0, 0, 0)], [settings.fileno()])
+        await bridge.receive(RESUME)
+    assert CLOCK not in bridge.received_kinds
+    await bridge.send(STATUS, 0, bytes(24))
+    await bridge.receive(CLOCK)
 
 
 async def test_random_frames_do_no_harm_and_one_that_is_too_large_ends_the_machine(
