@@ -854,7 +854,10 @@ class AsyncSandbox(HintsMixin):
         if options.get("snapshot"):
             raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
         batch = fork_sandbox(connection, self.id, request, count, memory=with_memory)
-        with send_known_recoveries(self._known_recoveries()):
+        with (
+            send_known_recoveries(self._known_recoveries()),
+            connection.reporting_if_raised(self.id),
+        ):
             created = await start_all(connection, batch, start_timeout_s(options))
         return [AsyncSandbox(connection, sandbox) for sandbox in created]
 

@@ -87,6 +87,21 @@ async def _a_copy_is_told_once(lab: Lab, fault: Fault) -> None:
     await fault()
 
 
+async def _a_cancelled_fork_leaves_the_report(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec(_SERVER)
+    await fault()
+    forking = lab.begin(sandbox.fork())
+    await asyncio.sleep(0)  # the call has begun, and has no answer yet
+    forking.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await forking
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await sandbox.fork()
+    await sandbox.exec("true")
+    await fault()
+
+
 async def _begin_upload(sandbox: AsyncSandbox) -> RequestStream:
     entry = tarfile.TarInfo("part")
     entry.type = tarfile.DIRTYPE
@@ -143,6 +158,7 @@ async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int)
         _a_cleanup_leaves_the_report,
         _a_command_with_input_is_told_once,
         _a_copy_is_told_once,
+        _a_cancelled_fork_leaves_the_report,
         _a_cancelled_upload_does_not_run_again,
         _nor_does_an_upload_whose_agent_restarts,
         _nor_does_a_call_whose_key_was_evicted,
