@@ -340,9 +340,9 @@ class AsyncPrism(HintsMixin):
             file: The compose file, or its directory.
             profiles: Services with one of these profiles are started too.
             on_output: Called with the output of builds.
-            options: `labels`, `ttl`, `idle_timeout` and `start_timeout` of all sandboxes, as for
-                `create`. `name` is the prefix of the sandbox names. It defaults to the project name
-                in the file, then to the name of the file's directory.
+            options: `labels`, `ttl`, `idle_timeout`, `start_timeout` and `history` of all
+                sandboxes, as for `create`. `name` is the prefix of the sandbox names. It defaults
+                to the project name in the file, then to the name of the file's directory.
 
         Raises:
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
