@@ -144,6 +144,29 @@ class Box:
             path = link_target(info)
         return info
 
+    async def real_path(self, path: str) -> str:
+        """Return a path without symbolic links, or the same path if it leads nowhere."""
+        real = "/"
+        names = [it for it in path.split("/") if it]
+        links = 0
+        while names:
+            child = posixpath.normpath(posixpath.join(real, names.pop(0)))
+            try:
+                info = await self.call("StatFile", pb.StatFileRequest(path=child))
+            except PrismError as error:
+                if isinstance(error, NotFoundError) or error.reason.startswith("FILE_"):
+                    return path
+                raise
+            if info.type != pb.FILE_TYPE_SYMLINK:
+                real = child
+                continue
+            links += 1
+            if links > _LINKS_MAX:
+                return path
+            real = "/" if info.link_target.startswith("/") else real
+            names[:0] = [it for it in info.link_target.split("/") if it]
+        return real
+
     async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield a tar archive of `path` under `name`, or of its contents if `name` is empty."""
         request = pb.ReadArchiveRequest(

@@ -206,7 +206,11 @@ async def test_a_queued_sandbox_is_renewed_while_another_renewal_hangs(slack: fl
 async def test_an_export_has_no_files_of_mounts(engine: Engine) -> None:
     container = await _create(engine)
     archive = _tar(".prism-mounts", "keys/", "keys/secret", "keys2", "token")
-    container.box = Mock(targets=["/keys", "/token"], read_archive=lambda *_: _stream(archive))
+    container.box = Mock(
+        real_path=AsyncMock(side_effect=str),
+        targets=["/keys", "/token"],
+        read_archive=lambda *_: _stream(archive),
+    )
     data = await _ask(engine, f"GET /containers/{container.id}/export")
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         assert tar.getnames() == ["keys", "keys2"]
@@ -440,6 +444,29 @@ async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
         box = await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
     assert {"/real/run", "/real/lock"} <= set(box.targets)  # an export leaves them out
     assert [it.args[2] for it in copier.upload_parts.call_args_list] == ["/real", "/real"]
+
+
+async def test_an_export_leaves_out_a_mount_below_a_link_of_the_image(
+    engine: Engine, tmp_path: Path
+) -> None:
+    mounts = {"Binds": [f"{tmp_path}:/var/run/keys", f"{tmp_path}:/loop/keys"]}
+    container = await _create(engine, HostConfig=mounts)
+    links = {"/var/run": "../run", "/loop": "/loop"}
+
+    async def answer(_method: Any, request: Any) -> pb.FileInfo:
+        if target := links.get(request.path):
+            return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_SYMLINK, link_target=target)
+        return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_DIRECTORY)
+
+    async def read_archive(*_: str) -> AsyncIterator[bytes]:
+        yield _tar("run/keys/secret", "run/pid", data=b"1")
+
+    with patch("prism_cli.docker.box.AsyncSandbox"):
+        container.box = Box(Mock(to=lambda _: Mock(call=answer)), pb.Sandbox(), container.settings)
+    with patch.object(container.box, "read_archive", read_archive):
+        sent = await _ask(engine, f"GET /containers/{container.id}/export")
+    with tarfile.open(fileobj=io.BytesIO(sent)) as archive:
+        assert archive.getnames() == ["run/pid"]
 
 
 async def test_a_truncated_context_is_not_built(engine: Engine) -> None:

@@ -88,7 +88,8 @@ async def _pack_link(info: pb.FileInfo, name: str) -> AsyncIterator[bytes]:
 async def export(engine: Engine, call: Call, name: str) -> None:
     """Send the root file system of a container. As in Docker, mounts are left out."""
     async with engine.container(name).files() as box:
-        mounts = tuple(os.fsencode(f"{each}/") for each in (MARK, *box.targets))
+        real_targets = [await box.real_path(each) for each in box.targets]
+        mounts = tuple(os.fsencode(f"{each}/") for each in (MARK, *box.targets, *real_targets))
 
         def keep(entry: Entry) -> bool:
             path = posixpath.normpath(b"/" + entry.path)
