@@ -243,9 +243,10 @@ class SandboxApi:
         keeps_memory = get_flag(fields, "memory") is not False
         sandbox = await get_after_move(connection, request.path_params["id"])
         if sandbox.state != pb.SANDBOX_STATE_READY:
-            is_paused = sandbox.state in PAUSED_STATES or _is_pausing(sandbox)
-            problem = "is paused already" if is_paused else "does not run yet; try again"
-            raise RefusedError(409, f"sandbox {sandbox.id} {problem}")
+            if sandbox.state in PAUSED_STATES or _is_pausing(sandbox):
+                raise RefusedError(409, f"sandbox {sandbox.id} is paused already")
+            # E2B's SDK takes each 409 for "paused already", and raises no error.
+            raise RefusedError(503, f"sandbox {sandbox.id} does not run yet; try again")
         await pause(connection, sandbox, keeps_memory=keeps_memory)
         return Response(status_code=204)
 

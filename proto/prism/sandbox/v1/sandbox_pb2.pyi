@@ -1015,8 +1015,8 @@ Global___Mount: _TypeAlias = Mount  # noqa: Y015
 
 @_typing.final
 class SandboxSpec(_message.Message):
-    """Desired properties of a sandbox. After the creation only `labels` and `limits` can change. To
-    change the time at which the sandbox is deleted, set `ttl` in UpdateSandboxRequest.
+    """Desired properties of a sandbox. After the creation only `labels`, `limits` and `network` can
+    change. To change the time at which the sandbox is deleted, set `ttl` in UpdateSandboxRequest.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -59,6 +59,12 @@ async def test_a_timeout_does_not_shorten_the_retention_of_a_paused_sandbox(
         await ask(paused, f"POST {PATH}/timeout", b'{"timeout": 1}')
 
 
+async def test_a_sandbox_that_still_starts_does_not_pass_for_paused() -> None:
+    with pytest.raises(RefusedError, match="try again") as raised:
+        await ask(pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_SCHEDULED), f"POST {PATH}/pause", b"{}")
+    assert raised.value.status == 503
+
+
 async def test_connect_does_not_stop_a_sandbox_that_another_client_may_have_started(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
