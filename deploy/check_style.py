@@ -1,8 +1,8 @@
 """Checks that each statement does one thing: `python deploy/check_style.py [FILE ...]`.
 
 ruff has no stable rules for `a, b = x, y`, `a = a + 1`, `assert (a, b) == (x, y)` and `fmt: skip`.
-Its rule PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14, and
-threads that outlive their caller.
+Its rule PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14,
+threads that outlive their caller, and subprocesses of the event loop.
 """
 
 import ast
@@ -21,7 +21,9 @@ _TABLE_ENTRIES_MIN: Final = 6
 _POSTPONE: Final = "from __future__ import annotations"
 #: ruff can ban functions, but no methods.
 _BARE_THREAD_CALL: Final = re.compile(r"\b(?:to_thread|run_in_executor)\b")
-#: The only file of the product that may make such calls.
+#: The methods of the event loop behind `asyncio.create_subprocess_exec`, which ruff bans.
+_LOOP_SUBPROCESS: Final = re.compile(r"\bsubprocess_(?:exec|shell)\b")
+#: The only file of the product that may make bare thread calls.
 _THREAD_HELPERS: Final = Path("prism_contract/threads.py")
 
 
@@ -169,6 +171,13 @@ def bare_thread_calls(source: str) -> Iterator[tuple[int, str]]:
             yield number, f"use run_in_thread of {_THREAD_HELPERS}"
 
 
+def loop_subprocesses(source: str) -> Iterator[tuple[int, str]]:
+    """Like `problems`, for calls with which uvloop forks."""
+    for number, line in enumerate(source.split("\n"), 1):
+        if _LOOP_SUBPROCESS.search(line):
+            yield number, "use Child of prism_daemon_base/children.py"
+
+
 def main(names: list[str]) -> int:
     status = 0
     for file in list(map(Path, names)) or source_files():
@@ -176,6 +185,7 @@ def main(names: list[str]) -> int:
         found = list(problems(source))
         if file.parts[0].startswith("prism_") and file != _THREAD_HELPERS:
             found += bare_thread_calls(source)
+            found += loop_subprocesses(source)
         for number, advice in found:
             print(f"{file}:{number}: {advice}")
             status = 1

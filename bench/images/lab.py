@@ -224,7 +224,7 @@ class Podman:
 
 async def _run(*command: str) -> str:
     environment = {key: text for key, text in os.environ.items() if not re.search("(?i)proxy", key)}
-    process = await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(  # noqa: TID251
         *command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment
     )
     output, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)

@@ -159,7 +159,7 @@ async def main(count: int, *, is_direct: bool) -> None:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     command = ["-m", "prism_gateway.main", f"--listen=127.0.0.1:{port}", f"--api=127.0.0.1:{api}"]
-    gateway = await asyncio.create_subprocess_exec(sys.executable, *command, "--log-level=warning")
+    gateway = await asyncio.create_subprocess_exec(sys.executable, *command, "--log-level=warning")  # noqa: TID251
     limit = asyncio.Semaphore(50)
     while True:
         try:

@@ -132,7 +132,7 @@ async def _wait_for_signal(variables: dict[str, str]) -> int:
 async def _run_program(argv: list[str], variables: dict[str, str]) -> int:
     environment = {key: value for key, value in os.environ.items() if key not in _REMOVED_VARIABLES}
     try:
-        program = await asyncio.create_subprocess_exec(*argv, env=environment | variables)
+        program = await asyncio.create_subprocess_exec(*argv, env=environment | variables)  # noqa: TID251
     except OSError as error:
         print_message(f"{argv[0]}: {error.strerror}")
         return _EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_NOT_EXECUTABLE

@@ -17,6 +17,7 @@ from prism_contract.limits import MIB
 from prism_control.archive import protocol
 from prism_control.archive.protocol import SIZE, Query, Reply, Update
 from prism_control.state.archive import PartRow
+from prism_daemon_base.children import Child
 from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.notifier import Notifier
 
@@ -52,7 +53,7 @@ class Index:
         #: Each owner has at most one request in the queue.
         self._queue = asyncio.Queue[_Job]()
         self._turns = WeakValueDictionary[str, asyncio.Lock]()
-        self._worker: asyncio.subprocess.Process | None = None
+        self._worker: Child | None = None
         self._log = HelperLog("the worker of the index")
         #: Closes the standard error of the worker.
         self._errors = contextlib.ExitStack()
@@ -106,32 +107,22 @@ class Index:
             try:
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     return await self._exchange(self._worker or await self._start(), request)
-            # uvloop raises a RuntimeError for a closed pipe.
-            except (OSError, EOFError, RuntimeError, ValueError, msgspec.DecodeError) as error:
+            except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
                 logger.warning("the worker of the index of histories has failed: %r", error)
                 await self._stop(1)
         return Reply(error="the index of histories has failed: see the log of prismd")
 
-    async def _start(self) -> asyncio.subprocess.Process:
-        pipe = asyncio.subprocess.PIPE
+    async def _start(self) -> Child:
         self._manifests = {}
-        self._worker = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-Pm",
-            "prism_control.archive.main",
-            str(self.directory),
-            stdin=pipe,
-            stdout=pipe,
-            stderr=self._errors.enter_context(self._log.pipe()),
-            start_new_session=True,
-            env={name: os.environ[name] for name in _VARIABLES if name in os.environ},
+        self._worker = Child(
+            (sys.executable, "-Pm", "prism_control.archive.main", str(self.directory)),
+            errors=self._errors.enter_context(self._log.pipe()),
+            environment={name: os.environ[name] for name in _VARIABLES if name in os.environ},
         )
         await self._exchange(self._worker, Update())
         return self._worker
 
-    async def _exchange(self, worker: asyncio.subprocess.Process, request: Update | Query) -> Reply:
-        if worker.stdin is None or worker.stdout is None:
-            raise EOFError
+    async def _exchange(self, worker: Child, request: Update | Query) -> Reply:
         if isinstance(request, Query):
             last = self._manifests.get(request.owner)
             self._manifests[request.owner] = request.parts
@@ -152,15 +143,16 @@ class Index:
             await self._stop_worker(grace_s)
 
     async def _stop_worker(self, grace_s: float) -> None:
-        if (worker := self._worker) is None or worker.stdin is None:
+        if (worker := self._worker) is None:
             return
         worker.stdin.close()
         try:
             await asyncio.wait_for(worker.wait(), grace_s)
         except TimeoutError:
-            with contextlib.suppress(ProcessLookupError):
-                worker.kill()
+            worker.kill()
             await worker.wait()
+        finally:
+            worker.close()
         self._worker = None
 
 

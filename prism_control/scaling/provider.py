@@ -25,12 +25,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from prism_contract import limits
 from prism_contract.errors import PrismError
 from prism_control.scaling.authority import NodeAuthority
 from prism_control.state.node_groups import NodeGroupRow
+from prism_daemon_base.children import Child
 
 #: Time for one run of a provider's program.
 _TIMEOUT_S: Final = 120.0
@@ -122,30 +123,30 @@ class Providers:
                 # A thousand certificates take almost as long as the election timeout of Raft.
                 await asyncio.sleep(0)
             given["tls"] = certificates
-        transport, process = await asyncio.get_running_loop().subprocess_exec(
-            _Process, *self._program(group.provider), command, start_new_session=True
-        )
+        process = Child((*self._program(group.provider), command))
         try:
-            pipe = cast("asyncio.WriteTransport", transport.get_pipe_transport(0))
-            pipe.write(json.dumps(given).encode())
-            pipe.write_eof()
+            process.stdin.write(json.dumps(given).encode())
+            process.stdin.write_eof()
             async with asyncio.timeout(_TIMEOUT_S):
-                await process.end
+                output, errors = await _read_outputs(process)
+                status = await process.wait()
         except BaseException as error:
             with suppress(ProcessLookupError):
                 # Kill the whole process group, including the provider's child processes.
-                os.killpg(transport.get_pid(), signal.SIGKILL)
-            await asyncio.wait([process.exit], timeout=_KILL_TIMEOUT_S)
+                os.killpg(process.pid, signal.SIGKILL)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_KILL_TIMEOUT_S):
+                    await process.wait()
             if isinstance(error, TimeoutError):
                 text = f"`{command}` did not end within {_TIMEOUT_S:g} s"
                 raise ProviderError(text) from None
             raise
         finally:
-            transport.close()
-        if status := transport.get_returncode():
-            text = process.output[2].decode(errors="replace").strip()[-_PROBLEM_MAX:]
+            process.close()
+        if status:
+            text = errors.strip()[-_PROBLEM_MAX:]
             raise ProviderError(_printable(text) or f"`{command}` ended with status {status}")
-        return process.output[1].decode(errors="replace")
+        return output
 
     def _program(self, name: str) -> tuple[str, ...]:
         path = self._directory / name
@@ -158,35 +159,23 @@ class Providers:
         return sys.executable, "-P", "-m", module
 
 
-class _Process(asyncio.SubprocessProtocol):
-    """Collects the output of a program.
+async def _read_outputs(process: Child) -> tuple[str, str]:
+    """Return the standard output and error, when a program and its children have closed them."""
 
-    Unlike with `asyncio.subprocess`, the caller can stop waiting while a child process still has
-    the output open.
-    """
+    async def read(stream: asyncio.StreamReader) -> bytes:
+        try:
+            data = await stream.readexactly(_OUTPUT_MAX + 1)
+        except asyncio.IncompleteReadError as end:
+            return end.partial
+        process.close()  # this ends the other read
+        return data
 
-    def __init__(self) -> None:
-        #: By file descriptor.
-        self.output: Final = {1: bytearray(), 2: bytearray()}
-        #: Done when the program has ended, and all its child processes have closed the output.
-        self.end: Final = asyncio.get_running_loop().create_future()
-        #: Done when the program itself has ended.
-        self.exit: Final = asyncio.get_running_loop().create_future()
-
-    def pipe_data_received(self, fd: int, data: bytes) -> None:
-        """Store the output of the program."""
-        self.output[fd] += data
-        if len(self.output[fd]) > _OUTPUT_MAX and not self.end.done():
-            self.end.set_exception(ProviderError(f"it writes more than {_OUTPUT_MAX >> 20} MiB"))
-
-    def process_exited(self) -> None:
-        """Note the end of the program."""
-        self.exit.set_result(None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Record that the program has ended and its output is closed."""
-        if not self.end.done():
-            self.end.set_result(None)
+    async with asyncio.TaskGroup() as tasks:
+        reads = [tasks.create_task(read(each)) for each in (process.stdout, process.stderr)]
+    if any(len(each.result()) > _OUTPUT_MAX for each in reads):
+        raise ProviderError(f"it writes more than {_OUTPUT_MAX >> 20} MiB")
+    output, errors = (each.result().decode(errors="replace") for each in reads)
+    return output, errors
 
 
 def _printable(text: str) -> str:

@@ -431,7 +431,7 @@ async def snapshot_source_lost(testbed: Testbed) -> float:
 
 async def _run_tests(testbed: Testbed, file: str, *options: str) -> float:
     begin = time.monotonic()
-    process = await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(  # noqa: TID251
         sys.executable,
         "-m",
         "pytest",

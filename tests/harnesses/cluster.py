@@ -64,7 +64,7 @@ async def run_cluster(directory: Path) -> AsyncIterator[tuple[Lab, dict[str, str
                 "LITELLM_LOCAL_MODEL_COST_MAP": "True",
             }
             serve = ("-m", "prism_cli", "docker", "serve", f"--socket={directory}/socket")
-            engine = await asyncio.create_subprocess_exec(
+            engine = await asyncio.create_subprocess_exec(  # noqa: TID251
                 sys.executable, *serve, env=variables, stdout=asyncio.subprocess.PIPE
             )
             try:

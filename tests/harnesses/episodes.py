@@ -123,7 +123,7 @@ async def run_player(
     (home := directory / harness.name).mkdir()
     python = ENVIRONMENTS / harness.name / "bin/python"
     with home.with_suffix(".log").open("w") as log:
-        process = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(  # noqa: TID251
             python if harness.has_environment else sys.executable,
             Path(__file__).with_name("players") / "main.py",
             harness.name,

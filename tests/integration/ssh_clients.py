@@ -23,7 +23,7 @@ class Ssh:
     async def start(
         self, program: str, *arguments: str, **streams: int
     ) -> asyncio.subprocess.Process:
-        return await asyncio.create_subprocess_exec(
+        return await asyncio.create_subprocess_exec(  # noqa: TID251
             program, "-F", str(self.config), *arguments, env=self.environment, **streams
         )
 

@@ -47,7 +47,7 @@ async def _sandbox(cluster: LocalDaemons, *arguments: str) -> str:
 @asynccontextmanager
 async def _forwarded(cluster: LocalDaemons, name: str, port: int) -> AsyncIterator[str]:
     """Run `prismctl sandbox forward` for the block; the value is its local address."""
-    process = await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(  # noqa: TID251
         *cluster.argv,
         *(f"--api={cluster.api}", "sandbox", "forward", name, f"0:{port}"),
         env=cluster.environment,
@@ -93,7 +93,7 @@ async def cluster(
 @pytest.fixture
 async def mirror(internet: FakeInternet) -> AsyncIterator[str]:
     """The address of a package mirror on another machine, with redis-server."""
-    server = await asyncio.create_subprocess_exec(
+    server = await asyncio.create_subprocess_exec(  # noqa: TID251
         "nsenter",
         f"--net=/run/netns/{internet.internet_netns}",
         "--",

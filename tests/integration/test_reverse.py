@@ -119,7 +119,7 @@ async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
         upper_case_server() as to,
     ):
         sandbox = await cluster.prism.create(name="a", history="1h", mark_port=7000)
-        process = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(  # noqa: TID251
             sys.executable,
             "-m",
             "prism_cli",

@@ -142,7 +142,7 @@ async def best_of_eight(federation: Federation, *, cut: bool) -> None:
     started = time.monotonic()
     asia = federation.client(federation.asia)
     settings = {"PRISM_API": federation.east.api, "PRISM_TOKEN": federation.token}
-    example = await asyncio.create_subprocess_exec(
+    example = await asyncio.create_subprocess_exec(  # noqa: TID251
         sys.executable,
         str(EXAMPLE),
         stdout=asyncio.subprocess.PIPE,

@@ -31,7 +31,7 @@ class Trainer:
 
     async def start(self, testbed: Testbed) -> None:
         with self._file.with_suffix(".log").open("a") as log:
-            self._process = await asyncio.create_subprocess_exec(
+            self._process = await asyncio.create_subprocess_exec(  # noqa: TID251
                 sys.executable,
                 "-um",
                 "tests.soak.trainer",

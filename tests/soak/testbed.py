@@ -144,7 +144,7 @@ class Testbed:
             done
             "$@" info >info; "$@" node ls -o json >nodes.json
         """
-        shell = await asyncio.create_subprocess_exec(
+        shell = await asyncio.create_subprocess_exec(  # noqa: TID251
             "sh",
             "-c",
             f"exec 2>errors; {script}",

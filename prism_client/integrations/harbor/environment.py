@@ -540,7 +540,7 @@ class PrismEnvironment(BaseEnvironment):
 
     async def attach(self) -> None:
         """Open a shell in `main`, for `harbor task start-env`."""
-        shell = await asyncio.create_subprocess_exec(
+        shell = await asyncio.create_subprocess_exec(  # noqa: TID251
             "prismctl", "exec", "-it", self.sandbox.id, "bash"
         )
         await shell.wait()

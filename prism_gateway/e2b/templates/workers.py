@@ -18,6 +18,7 @@ from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_contract.threads import run_in_thread
+from prism_daemon_base.children import Child
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.process import NOBODY
@@ -143,28 +144,17 @@ async def _run(
     if os.geteuid() == 0:
         os.chown(directory, NOBODY, NOBODY)
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
-    process = await asyncio.create_subprocess_exec(
-        "/bin/sh",
-        "-c",
-        _START,
-        sys.executable,
-        "-P",
-        "-m",
-        PROGRAM,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=errors,
-        limit=_MESSAGE_BYTES_MAX,
-        cwd=directory,
-        env={**environment, "MALLOC_ARENA_MAX": "2"},
-        start_new_session=True,
+    process = Child(
+        ("/bin/sh", "-c", _START, sys.executable, "-P", "-m", PROGRAM),
+        errors=errors,
+        environment={**environment, "MALLOC_ARENA_MAX": "2"},
+        directory=directory,
+        line_bytes_max=_MESSAGE_BYTES_MAX,
     )
     try:
-        if process.stdin is None or process.stdout is None:
-            raise TypeError("the process has no pipes")
         for part in (Setup(cluster, os.getpid()), job):
             process.stdin.write(msgspec.json.encode(part) + b"\n")
-        process.stdin.close()
+        process.stdin.write_eof()
         message = Message()
         output_bytes = 0
         # A process that was killed can leave an incomplete line.
@@ -178,9 +168,9 @@ async def _run(
     except ValueError as error:
         raise _failed(f"its process sent a wrong message: {error}") from None
     finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+        process.kill()
+        process.close()
+        await process.wait()
     if not message.is_ready and not message.failure:
         unknown = f"its process ended with status {status}; see the log of the gateway"
         raise _failed(_REASONS_BY_SIGNAL.get(-status, unknown))

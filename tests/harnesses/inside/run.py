@@ -137,7 +137,7 @@ async def _run(directory: Path, options: argparse.Namespace) -> Model:
         variables["OPENAI_API_KEY"] = "sk-unused"
         variables["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).parent}"
         command = ("-m", "harbor.cli.main", "run", "--yes", "--config", config)
-        job = await asyncio.create_subprocess_exec(options.python, *command, env=variables)
+        job = await asyncio.create_subprocess_exec(options.python, *command, env=variables)  # noqa: TID251
         try:
             async with asyncio.timeout(_RUN_S):
                 if options.calm:

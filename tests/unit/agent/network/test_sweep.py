@@ -34,7 +34,7 @@ async def test_sweep_ends_a_connector_that_has_no_relay(tmp_path: Path) -> None:
         directory = journal.directory("sb-1")
         directory.mkdir(parents=True)
         networks = NetworkManager(journal, DnsServers([]))
-        connector = await asyncio.create_subprocess_exec(
+        connector = await asyncio.create_subprocess_exec(  # noqa: TID251
             sys.executable, "-Sc", _CONNECTOR, directory / "relay", stdin=PIPE, stdout=PIPE
         )
         try:

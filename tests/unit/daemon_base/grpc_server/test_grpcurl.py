@@ -95,7 +95,7 @@ async def test_grpcurl_and_server_understand_each_other(
     async def call(method: str, *texts: str, flags: tuple[str, ...] = ()) -> tuple[int, list[str]]:
         """Return the gRPC status, and the texts of the answers."""
         proto = ("-import-path", tmp_path, "-proto", "test.proto")
-        client = await asyncio.create_subprocess_exec(
+        client = await asyncio.create_subprocess_exec(  # noqa: TID251
             "grpcurl",
             "-plaintext",
             "-d",

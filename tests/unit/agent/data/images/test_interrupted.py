@@ -112,7 +112,7 @@ async def test_killed_agent_loses_no_finished_layer(
         return subprocess.run(["pgrep", "-f", large], stdout=subprocess.DEVNULL).returncode != 0
 
     command = [sys.executable, "-c", _AGENT, str(images), large]
-    agent = await asyncio.create_subprocess_exec(*command, env=environment(), cwd=ROOT)
+    agent = await asyncio.create_subprocess_exec(*command, env=environment(), cwd=ROOT)  # noqa: TID251
     await until(has_a_layer)
     agent.kill()
     await agent.wait()

@@ -70,7 +70,7 @@ async def test_layers_can_be_compressed_with_zstd(
         "--dest-tls-verify=false",
         f"--dest-compress-format={kind}",
     )
-    skopeo = await asyncio.create_subprocess_exec(
+    skopeo = await asyncio.create_subprocess_exec(  # noqa: TID251
         "skopeo", "copy", *options, f"oci:{tmp_path}:latest", f"docker://{reference}"
     )
     assert await skopeo.wait() == 0
