@@ -3,7 +3,12 @@
 tests/unit/test_troubleshooting_page.py names the test of each symptom.
 """
 
+import json
+import re
 import resource
+import socketserver
+import threading
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,15 +16,16 @@ import psutil
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import ExecTimeoutError
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 from tests import needs
 from tests.rigs import faults
 from tests.rigs.cluster import Cluster
-from tests.rigs.control_node import OWN_TLS, ControlNode, logs_on_failure
+from tests.rigs.control_node import CLOSED, OWN_TLS, ControlNode, logs_on_failure
 from tests.rigs.fault_injector import FaultInjector, build
 from tests.rigs.preludes import short_lease
 from tests.rigs.programs import prismctl, run_program
-from tests.rigs.waiting import WAIT_S, wait_for
+from tests.rigs.waiting import WAIT_S, until, wait_for
 
 #: Each sync of a slow disk takes this much longer, which is too little for an election.
 _SLOW_SYNC_S = 0.2
@@ -124,6 +130,28 @@ def test_a_stopped_member_and_a_stranger_at_its_address_are_told_apart(tmp_path:
             wait_for_cause(leader, member, "tls", "the TLS handshake fails (CERTIFICATE_VERIFY")
 
 
+def test_a_port_that_closes_each_connection_is_named(tmp_path: Path) -> None:
+    """A proxy does that if nothing runs behind it."""
+
+    class Closer(socketserver.TCPServer):
+        allow_reuse_address = True
+
+    with Cluster(tmp_path, 3) as cluster:
+        leader = cluster.leader()
+        member = cluster.followers()[0]
+        member.kill()
+        # The end of the old connection has the same cause, and must not count.
+        wait_for_cause(leader, member, "refused", "nothing listens there")
+        host, port = member.raft.split(":")
+        with Closer((host, int(port)), socketserver.BaseRequestHandler) as server:
+            threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+            try:
+                text = f"{member.name} at {member.raft}: the connection was lost"
+                wait_for_cause(leader, member, "connection", text)
+            finally:
+                server.shutdown()
+
+
 def test_a_control_node_without_file_descriptors_logs_that_as_the_cause(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         node, other = cluster.followers()
@@ -185,6 +213,54 @@ def test_a_refused_create_says_why_and_when_to_retry(
         assert {it.reason for it in errors} == {reason}
         assert text in errors[0].message
         assert errors[0].retry_after_s
+
+
+def test_the_audit_log_shows_whose_calls_are_the_most(tmp_path: Path) -> None:
+    audit = tmp_path / "audit"
+
+    def creates() -> list[dict[str, str]]:
+        lines = map(json.loads, audit.read_text().split("\n")[:-1])
+        return [it for it in lines if it["method"].endswith("/CreateSandbox")]
+
+    counts = {"greedy": 20, "modest": 1}
+    with Cluster(tmp_path, 1, CLOSED, f"--audit-log={audit}") as cluster:
+        for name, count in counts.items():
+            token = cluster.control.call("CreateToken", name=name, role="ROLE_USER").secret
+            for _ in range(count):
+                cluster.control.call("CreateSandbox", (("authorization", f"Bearer {token}"),))
+        wait_for("each call has a line", lambda: len(creates()) == sum(counts.values()))
+        assert Counter(it["caller"] for it in creates()) == counts
+        assert all(it["address"].startswith("127.0.0.1:") for it in creates())
+
+
+#: The node reports its work sooner, and does not forget it during the test.
+_FREQUENT_VITALS = """
+from prism_agent.node import vitals
+vitals._INTERVAL_S = 0.2
+vitals._SAMPLES = 10_000
+"""
+
+
+@needs.cgroups
+async def test_commands_at_the_cpu_limit_of_their_sandbox_are_named(tmp_path: Path) -> None:
+    text = "at their sandbox's own CPU limit (--cpu)"
+    busy = "while :; do :; done"
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_FREQUENT_VITALS) as cluster:
+        # Even a busy machine has 2 % of a core for it.
+        sandbox = await cluster.prism.create(name="small", cpu="20m")
+        assert text not in cluster.run("info")
+
+        async def is_named() -> bool:
+            with pytest.raises(ExecTimeoutError):
+                await sandbox.exec(busy, timeout=1.5)
+            return text in cluster.run("info")
+
+        await until(is_named)
+        await sandbox.start_exec(busy)
+        wait_for(
+            "the usage and the limit",
+            lambda: re.search(r" [1-9]\d*m/20m ", cluster.run("sandbox top small")),
+        )
 
 
 async def test_a_pending_sandbox_says_what_each_node_lacks(tmp_path: Path) -> None:

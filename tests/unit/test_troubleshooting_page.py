@@ -23,7 +23,9 @@ _TESTS = {
     "sandboxes stay `SCHEDULED`": f"{_HERE}the_list_shows_the_silent_node",
     "the leader changes often": f"{_HERE}a_leader_that_stands_still",
     "no leader": "control/test_writes.py::test_without_a_majority",
+    "one client slows others down": f"{_HERE}the_audit_log_shows_whose_calls",
     "watchers get `COMPACTED`": "control/test_endpoints.py::test_restarted_node",
+    "commands are slow": f"{_HERE}commands_at_the_cpu_limit",
     "`Too many open files`": f"{_HERE}a_control_node_without_file_descriptors",
     "`dns`": f"{_MEMBERS}names_that_vanish",
     "`timeout`": f"{_MEMBERS}a_partition",
@@ -35,14 +37,12 @@ _TESTS = {
     "`tls`": f"{_HERE}a_stopped_member",
     "`rejected`": "control/test_membership.py::test_member_of_another_cluster_is",
     "`no_acknowledgement`": f"{_HERE}a_follower_whose_disk_hangs",
+    "`connection`": f"{_HERE}a_port_that_closes_each_connection",
 }
-#: Rows about the speed of one client or sandbox, or about the kernel; and the cause for all else.
+#: Prism names no cause for these: the first is only a long time, and the kernel prints the second.
 _WITHOUT_TEST = {
-    "one client slows others down",
     "snapshots and forks of virtual machines are slow",
-    "commands are slow",
     "the console shows `EXT4-fs (loop3): shut down requested` and `Aborting journal`",
-    "`connection`",
 }
 
 
