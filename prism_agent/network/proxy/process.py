@@ -371,17 +371,24 @@ class Proxy:
     async def _tunnel(self, sandbox: Serve, program: socket.socket) -> None:
         """Connect a program with the address that it has chosen, which its firewall has allowed."""
         loop = asyncio.get_running_loop()
+        is_reset = False
 
         async def copy(source: socket.socket, target: socket.socket) -> None:
+            nonlocal is_reset
             try:
                 while data := await loop.sock_recv(source, _BUFFER_BYTES):
                     await loop.sock_sendall(target, data)
                     await wait_for_turn()
             except ConnectionResetError:  # the other side must not take this for the end of data
+                is_reset = True
                 for each in (source, target):
                     each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 raise
-            target.shutdown(socket.SHUT_WR)
+            # Only one call on a socket reports its reset. If that was a send, this direction has
+            # read an end of file. So the other direction must first handle its error.
+            await asyncio.sleep(0)
+            if not is_reset:
+                target.shutdown(socket.SHUT_WR)
 
         address = program.getsockname()[0].removeprefix("::ffff:")
         with await self._ask_for_socket(Connect, sandbox, address) as server:
