@@ -28,6 +28,13 @@ _PREVIEW_BYTES: Final = 256 * 1024
 #: Of a slow body, the agent inspects only what arrives in this time.
 _PREVIEW_TIMEOUT_S: Final = 0.2
 _REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
+#: Headers that say which body a response has, and how to read it.
+_BODY_HEADERS: Final = frozenset(
+    b"""
+    content-digest content-disposition content-encoding content-md5 content-type digest
+    docker-content-digest etag last-modified repr-digest
+    """.split()
+)
 
 _Body = AsyncGenerator[bytes, None]
 
@@ -283,6 +290,9 @@ class DownloadExchange(Exchange):
             is_same_size = earlier.end == fitted.end or earlier.end < 0
             if (earlier.status, earlier.start) != (fitted.status, fitted.start) or not is_same_size:
                 raise EOFError
+            # If the program has only the head, no bytes can show that the body is the same.
+            if not skip_bytes and _body_headers(earlier) != _body_headers(fitted):
+                raise EOFError
         async with contextlib.aclosing(parts):
             async for data in parts:
                 await self._begin(fitted, delivery)
@@ -308,6 +318,10 @@ class DownloadExchange(Exchange):
             await self._program.send(
                 h11.Response(status_code=fitted.status, headers=fitted.headers, reason=reason)
             )
+
+
+def _body_headers(response: sharing.FittedResponse) -> Headers:
+    return sorted((name, value) for name, value in response.headers if name in _BODY_HEADERS)
 
 
 async def _ask(store: Link, message: store_link.Message | None) -> store_link.Message:
