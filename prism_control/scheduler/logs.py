@@ -191,6 +191,8 @@ class LogPlanner:
 
     def is_crowded(self, log: LogRow, failing: Collection[str]) -> bool:
         """Return whether a log has enough replicas, but they fail together and need not."""
+        if log.is_damaged:  # its copy cannot end, and would keep other logs waiting
+            return False
         staying = self._staying(log, failing)
         holders = self.roles.rows_of(staying)
         # An object store counts as another zone, even while it catches up.

@@ -232,3 +232,12 @@ async def test_logs_that_move_apart_leave_room_for_a_log_with_one_replica(
             logs.put(replace(each, holders=("n1", "b1"), joining=()))
         await plan(keeper)
     assert {it.holders for it in logs.rows.values()} == {("n1", "b1")}
+
+
+def test_a_damaged_log_does_not_wait_for_a_farther_replica() -> None:
+    nodes = Nodes("a2")
+    start(nodes, "sb-1")
+    nodes.add("b1")
+    planner = LogPlanner(nodes.machine)
+    assert planner.next_place(first_log(nodes)) == "b1"
+    assert planner.next_place(replace(first_log(nodes), is_damaged=True)) == ""
