@@ -5,7 +5,8 @@ from typing import Final, Protocol
 
 from prism.cluster.v1 import cluster_pb2
 
-from prism_contract.errors import NotFoundError, NotLeaderError, WrongStateError
+from prism_contract.errors import NotFoundError, NotLeaderError, PrismError, WrongStateError
+from prism_control.calls.forward import SAFE_TO_RESEND
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.commands import Command, CordonNode, RemoveNode
 from prism_control.state.machine import Machine
@@ -46,7 +47,8 @@ async def remove_member(
     Raises:
         NotFoundError: There is neither such a member nor its node.
         NotLeaderError: The leader was to be removed. Its successor must serve the request.
-        WrongStateError: The node has sandboxes or data, or the cluster needs the member.
+        WrongStateError: The node has sandboxes or data, or the cluster needs the member. Or the
+            request has an id, and the leader has changed between the two removals.
     """
     try:
         member = members.find(request.control_node)
@@ -67,10 +69,19 @@ async def remove_member(
             await members.transfer("")
             raise NotLeaderError("this control node has handed over its leadership")
         await members.remove(request.control_node)
-    if not request.force:
-        await commit(CordonNode(node.id, cordoned=True))
-        _check_empty(machine(), node, "only the control node was removed")
-    await commit(RemoveNode(node.id, force=True))
+    try:
+        if not request.force:
+            await commit(CordonNode(node.id, cordoned=True))
+            _check_empty(machine(), node, "only the control node was removed")
+        await commit(RemoveNode(node.id, force=True))
+    except PrismError as error:
+        if request.control_node == name or error.reason not in SAFE_TO_RESEND:
+            raise
+        # The id of the member is gone, so the next leader could not find the node.
+        raise WrongStateError(
+            f"the control node was removed, but the node of its agent may be left: if `prismctl "
+            f"node ls` shows it, run `prismctl control-node rm {name}`"
+        ) from error
 
 
 def _check_empty(machine: Machine, node: NodeRow, outcome: str) -> None:

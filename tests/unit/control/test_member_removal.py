@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.cluster.v1 import cluster_pb2
 
-from prism_contract.errors import NotFoundError, WrongStateError
+from prism_contract.errors import NotFoundError, NotLeaderError, WrongStateError
 from prism_control.api.member_removal import remove_member
 from prism_control.state import commands
 from prism_control.state.model import ObservedState
@@ -44,3 +44,19 @@ async def test_the_id_of_a_node_is_not_that_of_its_control_node() -> None:
     with pytest.raises(NotFoundError):
         await remove(driver, "n1", force=True)
     assert driver.machine.nodes()
+
+
+@pytest.mark.parametrize(
+    ("reference", "error", "message"),
+    [("00000000000000a2", WrongStateError, "rm node2"), ("node2", NotLeaderError, "deposed")],
+)
+async def test_only_a_removal_by_name_is_left_to_the_next_leader(
+    reference: str, error: type[Exception], message: str
+) -> None:
+    driver = with_node()
+    members = Mock(is_me=Mock(return_value=False), remove=AsyncMock())
+    members.find.return_value.name = "node2"
+    request = cluster_pb2.DeleteControlNodeRequest(control_node=reference)
+    commit = AsyncMock(side_effect=NotLeaderError("deposed"))
+    with pytest.raises(error, match=message):
+        await remove_member(request, members, lambda: driver.machine, commit)
