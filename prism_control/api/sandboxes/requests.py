@@ -232,6 +232,7 @@ def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:
     """Return a spec whose downloads have their owner, and the default of the project.
 
     Raises:
+        InvalidArgumentError: The sandbox has a model, and its project replays by default.
         NotFoundError: The recording to replay does not exist.
     """
     row = machine.project(project)
@@ -240,6 +241,12 @@ def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:
         return spec
     owner = image_owner(machine)
     downloads = parse_downloads(text)._replace(owner=owner)
+    if spec.model and downloads.mode is Mode.REPLAY:
+        raise InvalidArgumentError(
+            "spec.model: the project replays a recording by default, and such a sandbox has no "
+            "network: set the option downloads, for example to direct",
+            field="spec.model",
+        )
     name = downloads.recording
     is_missing = downloads.mode is Mode.REPLAY and not versions_of(machine, owner, name)
     # A sandbox that records may not have saved anything yet.
