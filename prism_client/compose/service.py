@@ -370,6 +370,8 @@ def _read_prism_options(given: Any, where: str) -> dict[str, Any]:
         elif key == "wake_on_request":
             options[key] = to_flag(value)
         elif value is not None:
+            if key in ("model", "on_preemption") and not isinstance(value, str):
+                raise ComposeError(f"{place}: must be a text")
             is_number = type(value) is int and key not in ("downloads", "runtime")
             options[key] = value if is_number else to_text(value)
     return options

@@ -142,6 +142,8 @@ def test_variables(directory: Path, text: str, expanded: str) -> None:
         ("image: twice", "services.web: has the key image twice"),
         ("mem_limit: much", "services.web.mem_limit: 'much' is not a size"),
         ("x-prism: {name: web}", "services.web.x-prism: no option name; there are allow,"),
+        ("x-prism: {model: 5}", "services.web.x-prism.model: must be a text"),
+        ("x-prism: {on_preemption: 1}", "services.web.x-prism.on_preemption: must be a text"),
         ("user: '${A:?give a user}'", "services.web.user: .*A has no value: give a user"),
         ("user: '${A'", "services.web.user: .* has an invalid variable"),
         ("volumes: ['data:/data']", "services.web.volumes: data: is missing in the `volumes`"),
