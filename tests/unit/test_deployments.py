@@ -134,6 +134,18 @@ def test_node_group_does_not_need_the_machines_of_the_permanent_agents() -> None
     assert group["template"]["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "cpu"}
 
 
+def test_empty_settings_of_a_node_group_replace_those_of_the_agents(tmp_path: Path) -> None:
+    agent = {"nodeSelector": {"role": "fixed"}, "tolerations": [{"operator": "Exists"}]}
+    groups: dict[str, object] = {"any": {"nodeSelector": {}, "tolerations": []}, "same": {}}
+    values = tmp_path / "values.yaml"
+    values.write_text(yaml.safe_dump({"agent": agent, "nodeGroups": groups}))
+    objects = render(f"--values={values}")
+    emptied, same = (it["template"]["spec"] for it in objects if it["kind"] == "PodTemplate")
+    assert not emptied.get("tolerations")
+    assert emptied["nodeSelector"] == {"kubernetes.io/os": "linux"}
+    assert same["nodeSelector"] == {"kubernetes.io/os": "linux", "role": "fixed"}
+
+
 def test_chart_refuses_founders_that_would_never_start() -> None:
     with pytest.raises(ProgramError, match=r"control\.founders"):
         render("--set=control.replicas=1")

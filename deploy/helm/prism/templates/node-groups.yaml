@@ -7,8 +7,8 @@
 {{- $templates = append $templates $template }}
 {{- $agent := mergeOverwrite (deepCopy $.Values.agent) ($settings | default dict) }}
 {{- /* A node must match all labels of a selector, so two merged selectors might match no node. */}}
-{{- with ($settings | default dict).nodeSelector }}
-{{- $_ := set $agent "nodeSelector" (merge (deepCopy .) (dict "kubernetes.io/os" "linux")) }}
+{{- if hasKey ($settings | default dict) "nodeSelector" }}
+{{- $_ := set $agent "nodeSelector" (merge (deepCopy ($settings.nodeSelector | default dict)) (dict "kubernetes.io/os" "linux")) }}
 {{- end }}
 apiVersion: v1
 kind: PodTemplate
