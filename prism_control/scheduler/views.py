@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Final, NamedTuple, TypeAlias
 
-from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.image_names import (
     SNAPSHOT,
     forked_from,
@@ -39,6 +38,7 @@ from prism_control.state.specs import (
     Spec,
     counts,
     needed_resources,
+    needs_network,
 )
 from prism_daemon_base.capabilities import (
     Capability,
@@ -128,8 +128,7 @@ def queue_entry(row: SandboxRow) -> QueueEntry:
 def shape_of(spec: Spec, project: str = "") -> Shape:
     """Return the shape of a sandbox of a project."""
     selector = spec.node_selector
-    is_replay = spec.downloads and owned_downloads(spec.downloads).mode is Mode.REPLAY
-    if spec.egress is not None or spec.model or is_replay or any(use.hosts for use in spec.secrets):
+    if needs_network(spec):
         selector = (*selector, (EGRESS_LABEL, EGRESS_READY))
     if spec.private is not None:
         selector = (*selector, (PRIVATE_NETWORKS_LABEL, ""))

@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
+from prism_contract.downloads import Mode, owned_downloads
 from prism_daemon_base.isolation import overhead_bytes
 
 #: Key-value pairs, sorted by key. Unlike a dict, they are immutable, hashable and shareable.
@@ -263,6 +264,13 @@ def mounted_by(spec: Spec) -> tuple[str, ...]:
 
 
 @functools.lru_cache(maxsize=64)  # each placement asks several times
+def needs_network(spec: Spec) -> bool:
+    """Return whether a sandbox with this spec needs a node that offers network access."""
+    if spec.egress is not None or spec.model or any(use.hosts for use in spec.secrets):
+        return True
+    return bool(spec.downloads) and owned_downloads(spec.downloads).mode is Mode.REPLAY
+
+
 def needed_resources(spec: Spec) -> ResourceAmounts:
     """Return the resources that a node must keep for a sandbox with this spec."""
     cpu = spec.reserved_cpu_millicores

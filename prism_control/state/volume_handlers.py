@@ -24,6 +24,7 @@ from prism_control.state.specs import (
     Spec,
     VolumeMount,
     needed_resources,
+    needs_network,
     plain_name,
 )
 from prism_control.state.tables import Tables
@@ -283,9 +284,8 @@ def _placement_requirements(spec: Spec) -> Spec:
         runtime=spec.runtime,
         node_selector=spec.node_selector,
         devices=spec.devices,
-        egress=None if spec.egress is None else Egress(),
+        egress=Egress() if needs_network(spec) else None,
         privileged=spec.privileged,
-        model=spec.model,
     )
 
 

@@ -9,7 +9,9 @@ import pytest
 
 from prism_control.scheduler.core import Scheduler
 from prism_control.scheduler.moves import MovePlanner, MoveProgress
+from prism_control.scheduler.views import shape_of
 from prism_control.state import commands as c
+from prism_control.state import volume_handlers
 from prism_control.state.model import ObservedState
 from prism_control.state.model import SandboxState as S
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
@@ -21,7 +23,7 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
 )
 from prism_control.state.nodes import RuntimeRow
-from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
+from prism_control.state.specs import Egress, EgressRow, ResourceAmounts, SecretUse, Spec
 from tests.rigs.state_builders import MIB, WITH_VOLUMES, Driver, create, register
 from tests.unit.control.state.moves import DATA, delete, moving, two_nodes
 
@@ -198,3 +200,13 @@ def test_sandboxes_that_have_waited_for_a_move_start_on_its_target():
     scheduler.observe(driver.events)
     placed = {(each.sandbox_id, each.node_id) for each in scheduler.decide(1).placements}
     assert placed == {("s1", "n2"), ("s2", "n2")}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"downloads": "replay:a"}, {"secrets": (SecretUse("key", "KEY", hosts=("a.org",)),)}],
+)
+def test_a_volume_remembers_that_its_sandbox_needed_a_network(options):
+    spec = Spec("host", 1000, MIB, MIB, 0, **options)
+    last_use = vars(volume_handlers)["_placement_requirements"](spec)
+    assert shape_of(last_use).node_selector == (("prism/egress", "ready"),)
