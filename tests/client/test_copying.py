@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Generator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path, PurePosixPath
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -110,6 +111,7 @@ class SlowSource:
 
     timeout_s = sandbox_timeout_s = 60
     note_durable_step = Mock()
+    reporting_if_raised = nullcontext
 
     def __init__(self) -> None:
         self.stalled = asyncio.Event()
@@ -180,7 +182,7 @@ async def test_writes_and_copies_outlast_an_outage(
 
 
 async def test_the_upload_of_a_missing_file_creates_no_directory(tmp_path: Path) -> None:
-    connection = AsyncMock()
+    connection = AsyncMock(reporting_if_raised=nullcontext)
     with pytest.raises(NotFoundError):
         await AsyncFiles(connection, "web").upload(tmp_path / "missing", "/new/file")
     connection.call.assert_not_called()

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
@@ -18,6 +19,11 @@ from prism_client.errors import ClientError
 from prism_contract.errors import DeadlineError
 from tests.rigs.fakes import prism as fake_prism
 from tests.rigs.fakes.prism import BROKEN, FakePrism
+
+
+def _idle() -> AsyncMock:
+    """Return a connection whose calls do nothing."""
+    return AsyncMock(reporting_if_raised=nullcontext)
 
 
 @pytest.fixture
@@ -122,7 +128,7 @@ async def test_a_reader_that_stops_early_leaves_the_other_output(reader: str) ->
     received.put_nowait(Mock(stream=pb.OUTPUT_STREAM_STDERR, data=b"a\nb\n"))
     send_input = AsyncMock(side_effect=ClientError("broken"))
     stream = Mock(receive=received.get, send_input=send_input, missed_bytes=0)
-    process = AsyncExec(Mock(), "web", stream)
+    process = AsyncExec(_idle(), "web", stream)
     if reader == "lines":
         assert await anext(process.lines()) == "a"
     elif reader == "wait":
@@ -151,7 +157,7 @@ async def test_the_end_of_a_block_leaves_the_unread_output() -> None:
         received.put_nowait(pb.ExecOutput(data=data))
     received.put_nowait(pb.ExecExit(signal=9))
     stream = Mock(receive=received.get, missed_bytes=0, exec_id="ex-1")
-    async with AsyncExec(AsyncMock(), "web", stream) as process:
+    async with AsyncExec(_idle(), "web", stream) as process:
         assert await anext(process.lines()) == "a"
     assert process.exit_code == 137
     assert (await process.wait()).stdout == "bc\nd\n"
@@ -208,7 +214,7 @@ async def test_a_command_that_outlasts_its_block_is_named_in_the_error(
     monkeypatch.setattr("prism_client.aio.exec.wait_for", lambda it, _: asyncio.wait_for(it, 0.001))
     stream = Mock(receive=asyncio.Event().wait, exec_id="ex-1")
     with pytest.raises(DeadlineError, match="command ex-1"):
-        async with AsyncExec(AsyncMock(), "web", stream):
+        async with AsyncExec(_idle(), "web", stream):
             pass
 
 

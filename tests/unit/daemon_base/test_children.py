@@ -71,7 +71,7 @@ def test_unread_output_stays_small_and_does_not_delay_the_end() -> None:
         with closing(Child(["yes"])) as child:
             await child.stdout.readline()
             for _ in range(100):
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0.001)  # a reader that is busy with other things
             child.kill()
             assert await child.wait() == -signal.SIGKILL
         assert len(await child.stdout.read()) < MIB
