@@ -263,7 +263,6 @@ def mounted_by(spec: Spec) -> tuple[str, ...]:
     return tuple(mount.pin for mount in spec.image_mounts if mount.pin)
 
 
-@functools.lru_cache(maxsize=64)  # each placement asks several times
 def needs_network(spec: Spec) -> bool:
     """Return whether a sandbox with this spec needs a node that offers network access."""
     if spec.egress is not None or spec.model or any(use.hosts for use in spec.secrets):
@@ -271,6 +270,7 @@ def needs_network(spec: Spec) -> bool:
     return bool(spec.downloads) and owned_downloads(spec.downloads).mode is Mode.REPLAY
 
 
+@functools.lru_cache(maxsize=64)  # each placement asks several times
 def needed_resources(spec: Spec) -> ResourceAmounts:
     """Return the resources that a node must keep for a sandbox with this spec."""
     cpu = spec.reserved_cpu_millicores
