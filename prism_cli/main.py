@@ -76,7 +76,7 @@ def _prepare_streams() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
-    if os.name == "posix" and not os.get_blocking(0):
+    if sys.platform != "win32" and not os.get_blocking(0):
         sys.stdin = io.TextIOWrapper(io.BufferedReader(WaitingInput(0)), sys.stdin.encoding)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
