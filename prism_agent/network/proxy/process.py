@@ -379,7 +379,7 @@ class Proxy:
                 while data := await loop.sock_recv(source, _BUFFER_BYTES):
                     await loop.sock_sendall(target, data)
                     await wait_for_turn()
-            except ConnectionResetError:  # the other side must not take this for the end of data
+            except OSError:  # the other side must not take this for the end of data
                 is_reset = True
                 for each in (source, target):
                     each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)

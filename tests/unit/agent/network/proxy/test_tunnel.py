@@ -20,16 +20,22 @@ def connection() -> tuple[socket.socket, socket.socket]:
     return own, other
 
 
-async def test_a_reset_that_arrives_while_the_program_sends_is_not_a_clean_end() -> None:
+@pytest.mark.parametrize("ends_first", [False, True])
+async def test_a_reset_that_arrives_while_the_program_sends_is_not_a_clean_end(
+    ends_first: bool,
+) -> None:
     accepted, program = connection()
     dialled, host = connection()
     with accepted, program, dialled, host:
         program.sendall(b"request")
+        if ends_first:  # the proxy's send then fails with EPIPE
+            host.sendall(b"answer")
+            host.shutdown(socket.SHUT_WR)
         host.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         host.close()
-        for each in (accepted, dialled):
+        for each, event in ((accepted, select.POLLIN), (dialled, select.POLLERR)):
             arrival = select.poll()
-            arrival.register(each, select.POLLIN)
+            arrival.register(each, event)
             assert arrival.poll(30_000)
         proxy = Mock(_ask_for_socket=AsyncMock(return_value=dialled))
         async with asyncio.timeout(30):
@@ -37,4 +43,4 @@ async def test_a_reset_that_arrives_while_the_program_sends_is_not_a_clean_end()
                 await vars(Proxy)["_tunnel"](proxy, Mock(), accepted)
         accepted.close()
         with pytest.raises(ConnectionResetError):
-            program.recv(1)
+            list(iter(lambda: program.recv(100), b""))
