@@ -41,6 +41,7 @@ class Exec:
         self.lost = False
         self.record = Fake(
             helper=False,
+            terminal=False,
             detached=False,
             exec_id=file,
             argv=[file],
