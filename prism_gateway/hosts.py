@@ -56,6 +56,15 @@ class Headers:
         return b", ".join(self._values.get(name.encode(), ())).decode("latin-1")
 
 
+def came_by_https(headers: Headers) -> bool:
+    """Return whether a proxy says that the client has used TLS.
+
+    Each proxy can append its own scheme to `X-Forwarded-Proto`. The first one is the client's.
+    """
+    scheme = headers.joined("x-forwarded-proto").partition(",")[0].strip().lower()
+    return scheme in ("https", "wss")
+
+
 def host_name(headers: Headers) -> str:
     """Return the host that a request names, in lower case and without its port."""
     host = headers.get("host").lower()

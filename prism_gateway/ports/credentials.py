@@ -16,7 +16,7 @@ from prism_contract.errors import NotFoundError
 from prism_daemon_base import tickets
 from prism_daemon_base.tokens import is_token
 from prism_gateway.cluster import Cluster, is_public_id, public_id
-from prism_gateway.hosts import Headers, SandboxPort
+from prism_gateway.hosts import Headers, SandboxPort, came_by_https
 from prism_gateway.responses import NO_STORE, RefusedError, Scope, Send, send_response
 
 #: The header with a token or a ticket. It is not `Authorization`, which belongs to the program in
@@ -159,7 +159,7 @@ async def send_cookie(scope: Scope, send: Send, credentials: Credentials) -> Non
     location = b"/" + scope["raw_path"].lstrip(b"/\\")
     if scope["query_string"]:
         location += b"?" + scope["query_string"]
-    is_secure = Headers(scope["headers"]).get("x-forwarded-proto") == "https"
+    is_secure = came_by_https(Headers(scope["headers"]))
     name, secure = (_SECURE_COOKIE, "; Secure") if is_secure else (_COOKIE, "")
     cookie = (
         f"{name}={credentials.secret}; Max-Age={left_s}; Path=/; HttpOnly; SameSite=Lax{secure}"

@@ -4,6 +4,7 @@ import re
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
+from prism_gateway.hosts import Headers, came_by_https
 from prism_gateway.ports.credentials import without_own_cookies
 
 Pairs = list[tuple[bytes, bytes]]
@@ -70,7 +71,7 @@ def to_program(headers: Iterable[tuple[bytes, bytes]], scheme: str, new_host: st
     """
     end_to_end = _without_hop_by_hop(headers)
     host = next((value for name, value in end_to_end if name == b"host"), b"")
-    if (b"x-forwarded-proto", b"https") in end_to_end:  # there is a proxy with TLS
+    if came_by_https(Headers(end_to_end)):
         scheme = {"http": "https", "ws": "wss"}.get(scheme, scheme)
     for_program = list(_for_program(end_to_end))
     if new_host:

@@ -14,7 +14,7 @@ from prism_contract.names import shorten, validate_name
 from prism_contract.regions import validate_patterns
 from prism_daemon_base import tokens
 from prism_gateway.cluster import Cluster
-from prism_gateway.hosts import Headers, host_name
+from prism_gateway.hosts import Headers, came_by_https, host_name
 from prism_gateway.responses import RefusedError, Scope
 
 #: The cookie with the token of a browser session.
@@ -141,7 +141,7 @@ def find_cookie(headers: Headers, name: str = COOKIE) -> str:
         if found:
             # A page on another host of the same domain can add a second cookie.
             return found.pop() if len(found) == 1 else ""
-        if headers.get("x-forwarded-proto") == "https":
+        if came_by_https(headers):
             break
     return ""
 

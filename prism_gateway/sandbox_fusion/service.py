@@ -22,7 +22,7 @@ from prism_contract.limits import GIB, MIB, project_limit
 from prism_contract.names import shorten
 from prism_daemon_base.fairness import SharedSlots
 from prism_gateway.cluster import Cluster, get_caller, may_run_programs
-from prism_gateway.hosts import Headers
+from prism_gateway.hosts import Headers, came_by_https
 from prism_gateway.json_limits import check_json
 from prism_gateway.responses import (
     NO_STORE,
@@ -160,7 +160,7 @@ class RunCodeService:
             raise RefusedError(403, "the gateway has no token; start it with PRISM_TOKEN")
         text = f"{config.region}\n{(await get_caller(connection)).project}\n{config.token}"
         credential = self._cipher.encrypt(text.encode(), None).hex()
-        scheme = "https" if headers.get("x-forwarded-proto") == "https" else "http"
+        scheme = "https" if came_by_https(headers) else "http"
         # HTTP clients move a password into the header Authorization, which proxies do not log.
         return f"{scheme}://prism:{credential}@{headers.get('host')}/run_code"
 

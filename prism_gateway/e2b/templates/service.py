@@ -57,6 +57,7 @@ from prism_gateway.e2b.templates.programs import (
 )
 from prism_gateway.e2b.templates.recipes import check_hash, make_recipe
 from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
+from prism_gateway.hosts import Headers, came_by_https
 from prism_gateway.responses import RefusedError, read_chunks
 
 #: A request with more tags is refused.
@@ -151,9 +152,7 @@ class Templates:
         key = await self._settings.keys.find(connection)
         token = self._settings.access.token(f"{found[0].id}/{files_hash}", key, "upload")
         host = request.headers.get("host", self._settings.domain)
-        # Each proxy can append its own scheme. The first one is the client's.
-        forwarded = request.headers.get("x-forwarded-proto", "")
-        scheme = forwarded.partition(",")[0].strip() or request.url.scheme
+        scheme = "https" if came_by_https(Headers(request.scope["headers"])) else request.url.scheme
         prefix = "/e2b" if request.scope["raw_path"].startswith(b"/e2b/") else ""
         url = f"{scheme}://{host}{prefix}/template-files/{public_id(found[0])}/{files_hash}.{token}"
         return JSONResponse({"present": False, "url": url}, 201)

@@ -81,6 +81,21 @@ def test_a_program_sees_no_secrets_of_the_gateway() -> None:
     assert dict(got) == {b"host": b"app", b"cookie": b"own=1", **forwarded}
 
 
+@pytest.mark.parametrize(
+    ("values", "scheme"),
+    [
+        ([b"https, http"], b"https"),
+        ([b"HTTPS", b"http"], b"https"),
+        ([b"wss"], b"https"),
+        ([b"http, https"], b"http"),
+        ([], b"http"),
+    ],
+)
+def test_the_first_of_several_proxies_knows_the_scheme(values: list[bytes], scheme: bytes) -> None:
+    got = to_program([(b"x-forwarded-proto", each) for each in values], "http")
+    assert dict(got)[b"x-forwarded-proto"] == scheme
+
+
 @pytest.mark.parametrize("kind", [b"script", b"style", b"iframe", b"worker", b"empty"])
 def test_the_console_loads_nothing_from_a_sandbox(kind: bytes) -> None:
     headers = [(b"sec-fetch-site", b"same-origin"), (b"sec-fetch-dest", kind)]
