@@ -255,14 +255,15 @@ class AsyncSandbox(HintsMixin):
             buffered=True,
             resumes=resumes,
         )
-        try:
-            if data is None:
-                result = await process.wait(output_limit=output_limit)
-            else:
-                result = await process.communicate(data, output_limit=output_limit)
-        except BaseException as error:
-            await process.__aexit__(type(error), error, None)
-            raise
+        with self._connection.reporting_if_raised(self.id):
+            try:
+                if data is None:
+                    result = await process.wait(output_limit=output_limit)
+                else:
+                    result = await process.communicate(data, output_limit=output_limit)
+            except BaseException as error:
+                await process.__aexit__(type(error), error, None)
+                raise
         check_cluster_faults(result)
         check_time_limits(result, timeout_s)
         if check and result.exit_code:

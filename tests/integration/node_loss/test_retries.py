@@ -7,6 +7,7 @@ import asyncio
 import tarfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -73,6 +74,24 @@ async def _a_command_with_input_is_told_once(lab: Lab, fault: Fault) -> None:
     await fault()
     with pytest.raises(SandboxRestoredError, match="sleep 600"):
         await process.communicate("text")
+    await sandbox.exec("true")
+    await fault()
+
+
+async def _a_cancelled_cleanup_leaves_the_report(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    await sandbox.exec(_SERVER)
+    process = await sandbox.start_exec("cat", stdin=True)
+    await fault()
+    with (
+        patch.object(sandbox, "start_exec", AsyncMock(return_value=process)),
+        patch.object(process, "_end_block", side_effect=asyncio.CancelledError),
+        pytest.raises(asyncio.CancelledError),
+    ):
+        await sandbox.exec("cat", input="text")
+    process.disconnect()
+    with pytest.raises(SandboxRestoredError, match="sleep 600"):
+        await sandbox.exec("true")
     await sandbox.exec("true")
     await fault()
 
@@ -157,6 +176,7 @@ async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int)
         _a_helper_is_told_but_not_a_probe,
         _a_cleanup_leaves_the_report,
         _a_command_with_input_is_told_once,
+        _a_cancelled_cleanup_leaves_the_report,
         _a_copy_is_told_once,
         _a_cancelled_fork_leaves_the_report,
         _a_cancelled_upload_does_not_run_again,
