@@ -152,8 +152,9 @@ async def test_background_processes_continue_when_nobody_waits_for_the_output_of
     await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
 
 
+@pytest.mark.parametrize("is_restorable", [False, True])
 async def test_background_processes_continue_after_a_result_in_the_first_response(
-    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch, is_restorable: bool
 ) -> None:
     monkeypatch.setattr(limits, "ATTACH_GRACE_S", 3600)
     start = sandbox_pb2.ExecStart(argv=["sleep"], request_id="rq-1")
@@ -167,7 +168,10 @@ async def test_background_processes_continue_after_a_result_in_the_first_respons
     async def requests() -> AsyncIterator[sandbox_pb2.ExecRequest]:
         yield sandbox_pb2.ExecRequest(start=start)
 
-    sandboxes = AsyncMock(execs=lambda _: execs, histories=AsyncMock(gate=lambda _: None))
+    gate = Mock() if is_restorable else None
+    command = AsyncMock(execs=execs, start=execs.start, describe=Mock(), close=Mock())
+    monkeypatch.setattr(f"{AgentService.__module__}.GatedCommand", Mock(return_value=command))
+    sandboxes = AsyncMock(execs=lambda _: execs, histories=AsyncMock(gate=lambda _: gate))
     (only,) = [it async for it in AgentService(sandboxes, Mock()).Exec(requests(), Mock())]
     assert only.started.HasField("exit")
     number = exec_.record.number
