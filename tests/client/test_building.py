@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.image.v1.image_pb2 import CommitSandboxRequest
+from prism.sandbox.v1.sandbox_pb2 import Sandbox
 from prism.volume.v1.volume_pb2 import Volume
 
 from prism_client import ClientError
@@ -263,6 +264,9 @@ async def test_cache_volumes_are_limited_and_locked_in_one_order(
     assert locked == [volumes[name] for name in sorted(volumes)]
 
 
+_CREATED = (Mock(), Sandbox(), None)
+
+
 class Builds:
     """Runs builds without a cluster, and caches the result of each step."""
 
@@ -277,7 +281,7 @@ class Builds:
         monkeypatch.setattr(build, "SLOW_S", -1.0)
         monkeypatch.setattr(build, "StageFiles", self._open_files)
         monkeypatch.setattr(build, "AsyncSandbox", self._open_sandbox)
-        monkeypatch.setattr(build, "create_sandbox", AsyncMock(return_value=()))
+        monkeypatch.setattr(build, "create_sandbox", AsyncMock(return_value=_CREATED))
         monkeypatch.setattr(build, "wait_until", AsyncMock(return_value=Mock(image_digest="a")))
         images = [Mock(references=self.stored)]
         monkeypatch.setattr(build, "list_images", AsyncMock(return_value=(images, [])))
@@ -289,7 +293,7 @@ class Builds:
         self.files.find_excluded.return_value = []
         return self.files
 
-    def _open_sandbox(self) -> AsyncMock:
+    def _open_sandbox(self, *_created: object) -> AsyncMock:
         sandbox = AsyncMock(id="stage")
         sandbox.__aenter__.return_value = sandbox
         self.sandboxes.append(sandbox)
@@ -337,7 +341,7 @@ async def test_a_step_runs_again_if_the_cluster_refuses_its_cached_image(
     builds: Builds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await builds.run("COPY a.py /")
-    monkeypatch.setattr(build, "create_sandbox", AsyncMock(side_effect=[(), PrismError("quota")]))
+    monkeypatch.setattr(build, "create_sandbox", AsyncMock(side_effect=[_CREATED, PrismError("quota")]))
     await builds.run("COPY a.py /")
     assert builds.files.copy_to.call_count == 2
 

@@ -132,6 +132,15 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 
+@pytest.mark.parametrize("choice", ["reschedule", "restore"])
+async def test_a_stage_never_goes_on_after_the_loss_of_its_node(
+    prism: AsyncPrism, directory: Path, choice: str
+) -> None:
+    with pytest.raises(BuildError, match="leave out on_node_loss"):
+        await run_build(prism, directory, "FROM busybox:1", on_node_loss=choice, history="1h")
+    assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
+
+
 async def test_renamed_directories_and_holes_pass_through_stages(
     prism: AsyncPrism, directory: Path
 ) -> None:

@@ -64,6 +64,7 @@ _SHOW_DURATION_AFTER_S: Final = 1.0
 _RUN_TIMEOUT_S: Final = 2 * 3600.0
 #: If a cached image is refused for these reasons, the build continues without it.
 _NO_ROOM_REASONS: Final = ("IMAGE_DISK_FULL", "QUOTA_EXCEEDED")
+_ENDS_WITH_NODE: Final = (sandbox_pb2.ON_NODE_LOSS_UNSPECIFIED, sandbox_pb2.ON_NODE_LOSS_LOST)
 #: The results of instructions that took longer than this are cached for later builds.
 SLOW_S = 5.0
 
@@ -391,7 +392,11 @@ class _Build:
 
     def _with_defaults(self, overrides: SandboxOptions | None) -> SandboxOptions:
         # If this program is killed, nobody else deletes the sandbox.
-        defaults: SandboxOptions = {"idle_timeout": _IDLE_TIMEOUT_S, "history": 0}
+        defaults: SandboxOptions = {
+            "idle_timeout": _IDLE_TIMEOUT_S,
+            "history": 0,
+            "on_node_loss": "lost",
+        }
         return {**defaults, **self._sandbox_options, **(overrides or {})}
 
     def _builder(self, sandbox: AsyncSandbox, config: dict[str, Any]) -> StageBuilder:
@@ -422,8 +427,16 @@ class _Build:
         if image == _SCRATCH:
             image = _EMPTY_IMAGE
             await self._import_empty_image()
-        created = await create_sandbox(self._connection, image, self._with_defaults(overrides))
-        return await self._stack.enter_async_context(AsyncSandbox(*created))
+        options = self._with_defaults(overrides)
+        connection, record, origin = await create_sandbox(self._connection, image, options)
+        sandbox = await self._stack.enter_async_context(AsyncSandbox(connection, record, origin))
+        # On another node, the stage could lack the files of earlier instructions.
+        if record.spec.on_node_loss not in _ENDS_WITH_NODE:
+            raise ClientError(
+                "a build must end if its node is lost: leave out on_node_loss, and volumes on "
+                "network storage"
+            )
+        return sandbox
 
     async def _create_with_config(self, image: str) -> tuple[AsyncSandbox, dict[str, Any]]:
         """Return a sandbox and the configuration of its image, even if the image is replaced.
