@@ -180,6 +180,8 @@ class ReplicaPlanner:
         self._noticed: set[str] = set()
         #: The gaps that count toward `_WIDENED_MAX`.
         self._widened: set[_Gap] = set()
+        #: The gaps that have given their turn to others after several failures, and until when.
+        self._postponed: dict[_Gap, int] = {}
         #: For each owner: the possibly missing replicas, and since when. Owners take turns.
         self._missing_by_owner: dict[str, dict[_Gap, int]] = {}
         self._running: set[_Gap] = set()
@@ -282,12 +284,26 @@ class ReplicaPlanner:
         pauses = self._backoffs.setdefault(task.gap, {})
         pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
+        is_failing = not succeeded and sum(it for it, _ in pauses.values()) >= _FAILING_MS
+        if is_failing and task.gap in self._widened and len(self._widened) >= _WIDENED_MAX:
+            self._postpone(task, now_ms)
+
+    def _postpone(self, task: ReplicaTask, now_ms: int) -> None:
+        """Let another object get a farther replica first. This one may be too large, or damaged."""
+        self._widened.remove(task.gap)
+        del self._backoffs[task.gap]
+        gaps = self._missing_by_owner[task.row.owner]
+        del gaps[task.gap]
+        if not gaps:
+            del self._missing_by_owner[task.row.owner]
+        self._postponed[task.gap] = now_ms + _RETRY_MAX_MS
 
     def _examine(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
         """Continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
             self._unexamined = list(rows)
+            self._postponed = {gap: end for gap, end in self._postponed.items() if end > now_ms}
         for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
                 if _is_missing(machine, nodes, gap) or self._admit_crowded(machine, nodes, gap):
@@ -297,7 +313,8 @@ class ReplicaPlanner:
 
     def _admit_crowded(self, machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
         """Return whether an object with enough replicas gets a farther one now, and count it."""
-        has_turn = gap.reference in self._noticed or len(self._widened) < _WIDENED_MAX
+        has_room = len(self._widened) < _WIDENED_MAX and gap not in self._postponed
+        has_turn = has_room or gap.reference in self._noticed
         row = machine.catalogue.rows[gap.reference]
         if gap.in_store or not has_turn or not _is_crowded(machine, nodes, row):
             return False

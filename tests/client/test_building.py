@@ -341,7 +341,9 @@ async def test_a_step_runs_again_if_the_cluster_refuses_its_cached_image(
     builds: Builds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await builds.run("COPY a.py /")
-    monkeypatch.setattr(build, "create_sandbox", AsyncMock(side_effect=[_CREATED, PrismError("quota")]))
+    monkeypatch.setattr(
+        build, "create_sandbox", AsyncMock(side_effect=[_CREATED, PrismError("quota")])
+    )
     await builds.run("COPY a.py /")
     assert builds.files.copy_to.call_count == 2
 

@@ -152,6 +152,27 @@ def test_a_new_zone_does_not_delay_an_object_with_one_replica() -> None:
     assert len(tasks) + sum(len(nodes.settle_objects()) for _ in range(100)) == 100
 
 
+def test_objects_whose_copies_fail_do_not_keep_others_from_a_new_zone() -> None:
+    nodes = Nodes("a2", "b1")
+    names = [nodes.save(f"snapshot://old-{it}", "n1", "a2", copies=2).reference for it in range(40)]
+    copied: set[str] = set()
+
+    def run(seconds: range, failing: list[str]) -> None:
+        for now_ms in (1000 * each for each in seconds):
+            for task in nodes.planner.plan(nodes.machine, now_ms, ()):
+                succeeded = task.row.reference not in failing
+                nodes.planner.finish(task, now_ms, succeeded=succeeded)
+                if succeeded:
+                    nodes.hold(task.node_id, task.row.reference)
+                    copied.add(task.row.reference)
+            assert nodes.planner.wanting_count < 10
+
+    run(range(120), failing=names[:17] + names[-17:])
+    assert copied == set(names[17:-17])
+    run(range(120, 900), failing=[])
+    assert copied == set(names)
+
+
 def test_a_create_waits_for_a_farther_replica_until_an_attempt_fails() -> None:
     nodes = Nodes("a2", "b1", "b2")
     row = nodes.save(SAVED, "n1", "a2", copies=2)
