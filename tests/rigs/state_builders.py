@@ -14,7 +14,9 @@ from prism_control.state.catalogue import Status
 from prism_control.state.events import Event
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
+    REFUSALS_MAX,
     ObservedState,
+    PlacementRefusal,
     SandboxRow,
     SandboxState,
     held_resources,
@@ -53,6 +55,14 @@ def spec(**changes: Any) -> Spec:
         "processes_max": 128,
     }
     return Spec(**(values | changes))
+
+
+def refused_by_all_nodes(keys: Iterable[str]) -> c.AssignSandboxes:
+    """Return the explanation that waiting sandboxes get in a large cluster that is full."""
+    reason = "needs 1024 MiB of memory, but only 512 MiB of 65536 MiB are free"
+    refusal = PlacementRefusal("nd-0123456789abcdef", "workers-01234567", reason)
+    explanation = c.Explanation(tuple(keys), "waiting for a node", (refusal,) * REFUSALS_MAX)
+    return c.AssignSandboxes(explanations=(explanation,))
 
 
 def with_env(size: int, name: str = "A") -> bytes:

@@ -157,6 +157,7 @@ class RegionCalls:
             for result in merged.results:
                 if result.HasField("sandbox"):
                     shorten_spec(result.sandbox.spec)
+                    result.sandbox.ClearField("placement")
         return merged.SerializeToString()
 
     async def stream(

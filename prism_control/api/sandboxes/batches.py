@@ -120,7 +120,7 @@ class BatchHandler:
                     outcomes[position] = error
                     if gang and error.reason == NO_SUITABLE_NODE:
                         outcomes = [error if self._is_deleted(it) else it for it in outcomes]
-        return await _encode_response(outcomes, _without_hosts)
+        return await _encode_response(outcomes, _without_details)
 
     async def delete(
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float
@@ -312,7 +312,7 @@ async def _encode_response(
     response = b"".join(await _in_chunks(_encode_outcomes, outcomes))
     if len(response) > _RESPONSE_BYTES_MAX:
         # The size of the request does not limit the response. A delete has only names, and a create
-        # does not have the hosts of its secrets.
+        # has neither the hosts of its secrets nor the refusals of nodes.
         response = b"".join(await _in_chunks(encode_short, outcomes))
     return response
 
@@ -322,10 +322,10 @@ def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:
     return (encode_results(map(_encode_error, outcomes)),)
 
 
-def _without_hosts(row: SandboxRow) -> SandboxRow:
+def _without_details(row: SandboxRow) -> SandboxRow:
     """Clients go on to use a new sandbox, so keep all fields that its request has set."""
     secrets = tuple(replace(use, hosts=()) for use in row.spec.secrets)
-    return replace(row, spec=replace(row.spec, secrets=secrets))
+    return replace(row, spec=replace(row.spec, secrets=secrets), placement=())
 
 
 def _without_large_fields(row: SandboxRow) -> SandboxRow:

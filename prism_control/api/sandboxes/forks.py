@@ -99,7 +99,12 @@ class ForkHandler:
         await protect_creates(self._api, rows, deadline_s)
         # Usually the same log entry has placed the sandboxes too, so their rows have changed.
         latest = (self._api.machine().sandbox_by_id(row.id) or row for row in rows)
-        return pb.ForkSandboxResponse(sandboxes=map(sandbox_proto, latest))
+        response = pb.ForkSandboxResponse(sandboxes=map(sandbox_proto, latest))
+        if response.ByteSize() > _SPECS_BYTES_MAX:
+            # The refusals of nodes can add more than a kilobyte to each fork that waits.
+            for sandbox in response.sandboxes:
+                sandbox.ClearField("placement")
+        return response
 
     async def _create(
         self, request: pb.ForkSandboxRequest, context: Context, original: SandboxRow

@@ -1843,7 +1843,7 @@ class BatchCreateSandboxesResponse(_message.Message):
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ItemResult]:
         """One result per request, in the same order. If the response would be larger than 3 MiB, the
-        specs omit the `hosts` of their secrets. GetSandbox returns them.
+        sandboxes omit `placement` and the `hosts` of their secrets. GetSandbox returns them.
         """
 
     def __init__(
@@ -1927,7 +1927,9 @@ class ForkSandboxResponse(_message.Message):
     SANDBOXES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def sandboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sandbox]:
-        """The forks, in the order of their numbers. They may still be starting."""
+        """The forks, in the order of their numbers. They may still be starting. If the response would be
+        larger than 3 MiB, they omit `placement`. GetSandbox returns it.
+        """
 
     def __init__(
         self,

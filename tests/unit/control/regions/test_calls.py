@@ -112,6 +112,19 @@ async def test_large_results_of_creates_in_several_regions_omit_only_hosts(calls
     assert [each.sandbox.spec for each in results] == [spec] * 80
 
 
+async def test_the_results_of_refused_creates_in_several_regions_fit_into_a_message(
+    calls: RegionCalls,
+):
+    sandbox = pb.Sandbox(spec={"env": {"LARGE": "x" * 3000}}, placement=[{"reason": "x" * 99}] * 16)
+    part = pb.BatchCreateSandboxesResponse(results=[pb.ItemResult(sandbox=sandbox)] * 500)
+    serve = AsyncMock(return_value=part.SerializeToString())
+    batch = pb.BatchCreateSandboxesRequest(requests=[{}] * 1000)
+    with patch.object(calls, "answer_in_time", serve):
+        merged = await calls.spread(Driver().machine, "", batch, [None, "west"] * 500, 60, serve)
+    size = len(merged)
+    assert size < 4 * MIB
+
+
 async def test_the_results_of_deletes_in_several_regions_fit_into_a_message(calls: RegionCalls):
     sandbox = pb.Sandbox(id="sb-1", spec=pb.SandboxSpec(env={"LARGE": "x" * 60_000}))
     part = pb.BatchDeleteSandboxesResponse(results=[pb.ItemResult(sandbox=sandbox)] * 40)

@@ -13,6 +13,7 @@ from prism_contract.errors import (
     RequestIdReusedError,
 )
 from prism_contract.image_names import forked_from
+from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import CreateGang, PutSecret
@@ -24,7 +25,7 @@ from prism_control.state.projects import Quota, UpdateProject
 from prism_control.state.requests import REQUEST_KEPT_MS
 from prism_control.state.secrets import SecretRow
 from tests.rigs.leader import CALL
-from tests.rigs.state_builders import create, restored
+from tests.rigs.state_builders import create, refused_by_all_nodes, restored
 from tests.unit.control.api.sandboxes.forking import Forking
 
 
@@ -58,6 +59,18 @@ async def test_the_hosts_of_secrets_count_for_the_size_of_the_response(leader: F
     with pytest.raises(InvalidArgumentError, match="forks in a call"):
         await leader.fork(count=1000, spec=spec)
     assert not leader.saved
+
+
+async def test_the_response_with_forks_that_many_nodes_refuse_fits_into_a_message(
+    leader: Forking,
+) -> None:
+    fields = {"request_id": "once", "count": 1000, "spec": {"env": {"LARGE": "x" * 2900}}}
+    forks = await leader.fork(**fields)
+    leader.run(refused_by_all_nodes(each.id for each in forks))
+    forks = await leader.fork(**fields)
+    size = sum(each.ByteSize() for each in forks)
+    assert size < MESSAGE_BYTES_MAX
+    assert [each.message for each in forks] == ["waiting for a node"] * 1000
 
 
 async def test_a_fork_gets_the_spec_of_the_original_but_not_its_public_ports(

@@ -23,7 +23,7 @@ from prism_control.state.model import NO_SUITABLE_NODE, ObservedState, SandboxSt
 from prism_control.state.secrets import SecretRow
 from prism_control.state.specs import OnNodeLoss
 from tests.rigs.leader import CALL, Leader
-from tests.rigs.state_builders import create, report, reports, with_env
+from tests.rigs.state_builders import create, refused_by_all_nodes, report, reports, with_env
 
 
 @pytest.mark.parametrize(
@@ -101,6 +101,20 @@ async def test_a_large_response_to_creates_omits_only_the_hosts_of_secrets() -> 
     expected = (await leader.sandboxes.GetSandbox(get, CALL)).spec
     expected.secrets[0].ClearField("hosts")
     assert results[0].sandbox.spec == expected
+
+
+async def test_the_response_to_creates_that_many_nodes_refuse_fits_into_a_message() -> None:
+    leader = Leader()
+    spec = {"env": {"LARGE": "x" * 3000}}
+    items = [{"request_id": f"rq-{number}", "spec": spec} for number in range(1000)]
+    request = pb.BatchCreateSandboxesRequest(requests=items)
+    await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    leader.run(refused_by_all_nodes(row.id for row in leader.machine.waiting()))
+    answer = await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    size = len(answer)
+    assert size < MESSAGE_BYTES_MAX
+    results = pb.BatchCreateSandboxesResponse.FromString(answer).results
+    assert [result.sandbox.message for result in results] == ["waiting for a node"] * 1000
 
 
 async def test_a_gang_that_no_nodes_can_run_is_deleted_as_a_whole() -> None:
