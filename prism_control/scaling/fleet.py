@@ -107,7 +107,7 @@ class Fleet:
         self.groups = {group.name: group for group in machine.node_groups()}
         self.changes: dict[str, InstanceChange] = {}
         #: Names of the nodes whose free room is needed soon: by a gang when its other machines have
-        #: started, or by a saved sandbox when it has moved.
+        #: started, or by a sandbox when it has moved.
         self._awaited: set[str] = set()
         self._saved = _count_saved(machine)
         self._unmoved_before = unmoved
@@ -323,7 +323,9 @@ class Fleet:
             return f"the node group {group.name} cannot grow: {why}"
         return None
 
-    def _place(self, shape: Shape, count: int, awaited: list[str]) -> int:
+    def _place(
+        self, shape: Shape, count: int, awaited: list[str], reason: str = "sandboxes wait"
+    ) -> int:
         """Allocate sandboxes, and return the number of those that found no room.
 
         Args:
@@ -331,6 +333,7 @@ class Fleet:
             count: The number of sandboxes.
             awaited: The names of the machines for which the sandboxes wait are appended to this
                 list.
+            reason: Why machines start or stay, for the log of decisions.
         """
         used: set[str] = set()
         if shape.gang is not None and shape.gang.together:
@@ -352,13 +355,13 @@ class Fleet:
                 count -= placed
         for row in list(self._instances.values()):
             if self._can_reactivate(row) and (placed := _fill(self._views[row.name], shape, count)):
-                self.set(row, InstanceState.WANTED, "sandboxes wait")
+                self.set(row, InstanceState.WANTED, reason)
                 awaited.append(row.name)
                 count -= placed
         limits = {}
         for group in self._cheapest(shape):
             while count and not (limit := self._limit(group)):
-                awaited.append(name := self._start(group, "sandboxes wait"))
+                awaited.append(name := self._start(group, reason))
                 if not group.is_known:
                     return 0
                 count -= _fill(self._starting[name], shape, count)
@@ -504,6 +507,26 @@ class Fleet:
                 )
         return total
 
+    def moving(self) -> Counter[Shape]:
+        """Count the sandboxes that will move away from nodes that will be reclaimed soon."""
+        shapes = Counter[Shape]()
+        for row in self._instances.values():
+            if row.state is InstanceState.ENDING and row.name in self._views:
+                shapes.update(self._movable_shapes(self._views[row.name]))
+        return shapes
+
+    def make_room_to_move(self, shape: Shape, count: int) -> Amounts:
+        """Allocate moving sandboxes on nodes that can run them; return the allocated resources."""
+        unplaced = count
+        awaited: list[str] = []
+        for name, view in self._active():
+            if name in self._views and (placed := _fill(view, shape, unplaced)):
+                awaited.append(name)
+                unplaced -= placed
+        unplaced = self._place(shape, unplaced, awaited, "others end soon")
+        self._awaited.update(awaited)
+        return Amounts(*((count - unplaced) * each for each in _to_amounts(shape.needs)))
+
     def _free(self) -> Amounts:
         total = Amounts()
         for _, view in self._active():
@@ -564,6 +587,18 @@ class Fleet:
             scarce: Shapes for which this decision has found too little room. They are not tried
                 again, because each attempt visits all nodes. New ones are added.
         """
+        shapes = self._movable_shapes(source)
+        if not scarce.isdisjoint(shapes):
+            return False
+        for shape, count in shapes.items():
+            rooms = (_room(view, shape) for view in views if view is not source)
+            if not any(total >= count for total in itertools.accumulate(rooms)):
+                scarce.add(shape)
+                return False
+        return True
+
+    def _movable_shapes(self, source: NodeView) -> Counter[Shape]:
+        """Count the sandboxes that move to other nodes if their node leaves."""
         specs = Counter(
             row.spec
             for row in self._machine.sandboxes_on(source.row.id)
@@ -573,14 +608,7 @@ class Fleet:
         shapes = Counter[Shape]()
         for spec, count in specs.items():
             shapes[shape_of(spec)._replace(image="", image_name="")] += count
-        if not scarce.isdisjoint(shapes):
-            return False
-        for shape, count in shapes.items():
-            rooms = (_room(view, shape) for view in views if view is not source)
-            if not any(total >= count for total in itertools.accumulate(rooms)):
-                scarce.add(shape)
-                return False
-        return True
+        return shapes
 
 
 def _room(view: NodeView, shape: Shape) -> int:

@@ -76,6 +76,9 @@ class Scaler:
         fleet.keep_limits()
         ending = fleet.ending()
         more = self._growth(fleet, now_ms).plus(ending)
+        # Sums of resources ignore labels, devices and runtimes, so place the sandboxes that move.
+        for shape, count in _most_urgent_shapes(fleet.moving().items()):
+            more = more.minus(fleet.make_room_to_move(shape, count))
         fleet.make_room_ahead(more, "others end soon" if any(ending) else "the use grows")
         self._scale_down(fleet, more, now_ms)
         limits = (

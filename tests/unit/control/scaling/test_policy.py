@@ -490,3 +490,23 @@ def test_a_replacement_comes_from_a_group_whose_machines_can_start():
     ending = InstanceChange(old.name, "bad", ENDING)
     fleet.run(ChangeInstances((ending,), problems=(("bad", "no machine has room"),)))
     assert fleet.plan(1000) == {("good", WANTED): 1}
+
+
+@pytest.mark.parametrize("has_other_node", [False, True])
+def test_a_replacement_has_the_labels_that_the_moving_sandboxes_select(has_other_node):
+    labels = (("pool", "special"),)
+    fleet = Fleet(group("plain", price=1), group("special", price=2, labels=labels))
+    fleet.run(create("s", node_selector=labels, on_node_loss=OnNodeLoss.RESCHEDULE))
+    fleet.plan()
+    (old,) = fleet.driver.machine.instances()
+    fleet.run(register("old", name=old.name, capacity=SMALL, labels=labels))
+    assert "s" in fleet.placed()
+    if has_other_node:
+        fleet.run(register("other", capacity=LARGE))
+    fleet.run(ChangeInstances((InstanceChange(old.name, "special", ENDING),)))
+    assert fleet.plan(1000) == {("special", WANTED): 1}
+    assert fleet.plan(1000) == {}
+    (new,) = (row for row in fleet.driver.machine.instances() if row.state is WANTED)
+    fleet.run(register("new", name=new.name, capacity=SMALL, labels=labels))
+    assert fleet.plan(1000) == {}
+    assert fleet.plan(MINUTE) == {}, "the replacement is empty, but not surplus"
