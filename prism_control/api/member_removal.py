@@ -1,5 +1,6 @@
 """Removes a control node together with the node of the agent that its prismd has started."""
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
@@ -12,9 +13,11 @@ from prism_control.state.commands import Command, CordonNode, RemoveNode
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import CONTROL_NODE_LABEL, NodeRow, NodeState
 from prism_control.state.only_copies import only_copy_of
+from prism_daemon_base import caller
 
 #: A refusal names this many sandboxes, and only counts the others.
 _NAMES_MAX: Final = 5
+_MEMBER_ID: Final = re.compile("[0-9a-f]{16}")
 
 
 class Members(Protocol):
@@ -50,15 +53,14 @@ async def remove_member(
         WrongStateError: The node has sandboxes or data, or the cluster needs the member. Or the
             request has an id, and the leader has changed between the two removals.
     """
-    try:
-        member = members.find(request.control_node)
-    except NotFoundError:
-        member = None
+    member = _find(members, request.control_node)
     name = request.control_node if member is None else member.name
     node = machine().node(name)
     # The lookup also accepts the id of a node, whose control node may still be a member.
     is_own = node is not None and node.name == name and node.label(CONTROL_NODE_LABEL) is not None
     if node is None or not is_own or request.keep_node:
+        if member is None and not request.keep_node:
+            _check_no_node_left(request.control_node, members, machine())
         await members.remove(request.control_node)
         return
     if not request.force:
@@ -82,6 +84,30 @@ async def remove_member(
             f"the control node was removed, but the node of its agent may be left: if `prismctl "
             f"node ls` shows it, run `prismctl control-node rm {name}`"
         ) from error
+
+
+def _find(members: Members, reference: str) -> Member | None:
+    try:
+        return members.find(reference)
+    except NotFoundError:
+        return None
+
+
+def _check_no_node_left(reference: str, members: Members, machine: Machine) -> None:
+    """Fail a retry by id if an earlier attempt may have removed the member, but not its node.
+
+    Nothing links the id to a node any more. A node without a member may also have been kept with
+    --keep-node, so the operator must decide.
+    """
+    if caller.retry_age_ms() is None or not _MEMBER_ID.fullmatch(reference):
+        return
+    own = (row.name for row in machine.nodes() if row.label(CONTROL_NODE_LABEL) is not None)
+    if names := sorted(name for name in own if _find(members, name) is None):
+        raise WrongStateError(
+            f"control node {reference} is not in the cluster, but the node of its agent may be "
+            f"left: if it is among the nodes whose control node is gone ({', '.join(names)}), run "
+            "`prismctl control-node rm NAME`"
+        )
 
 
 def _check_empty(machine: Machine, node: NodeRow, outcome: str) -> None:
