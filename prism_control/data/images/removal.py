@@ -26,6 +26,7 @@ from prism_control.data.images.references import agent_of
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
+from prism_daemon_base import caller
 
 #: Timeout for the removal of an image. An image can have many files.
 _REMOVE_TIMEOUT_S: Final = 120.0
@@ -52,6 +53,8 @@ class RemovalHandler:
         # The remaining cases are tags of registries, and objects that the catalogue does not know.
         unknown = machine.catalogue.unknown(name)
         agent_request = image_pb2.DeleteImageRequest(image=unknown or name)
+        if holder_names is None and caller.retry_age_ms() is not None:
+            await self._check_not_pulled_since(request, agent_request.image)
 
         async def remove(node: NodeRow) -> str:
             call = agent_of(self._api, node).DeleteImage(agent_request, **call_options(timeout_s))
@@ -83,6 +86,25 @@ class RemovalHandler:
         if not removed and not other_failures:
             raise image_not_found(request.image, failures)
         return image_pb2.DeleteImageResponse(node_names=removed, failures=other_failures)
+
+    async def _check_not_pulled_since(
+        self, request: image_pb2.DeleteImageRequest, reference: str
+    ) -> None:
+        """Raise a WrongStateError if a node may have pulled an image since the first attempt.
+
+        A tag has no time of its own, and can be newer than its image. So this compares the time of
+        the image's last use, which each pull sets.
+        """
+
+        async def ask(node: NodeRow) -> image_pb2.Image:
+            get = image_pb2.GetImageRequest(image=reference)
+            call = agent_of(self._api, node).GetImage(get, **call_options(AGENT_TIMEOUT_S))
+            return await call_agent(call, node.name)
+
+        images, _ = await ask_some(selected_nodes(self._api.machine(), request.node), ask)
+        for image in images:
+            for copy in image.copies:
+                check_older_than_call(f"image {request.image}", copy.last_use_time.ToMilliseconds())
 
     async def _remove_saved(
         self, owner: str, request: image_pb2.DeleteImageRequest

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.history.v1.history_pb2 import DeleteHistoryRequest
-from prism.image.v1.image_pb2 import DeleteImageRequest, LogoutRequest
+from prism.image.v1.image_pb2 import DeleteImageRequest, DeleteImageResponse, Image, LogoutRequest
 from prism.node.v1.node_group_pb2 import DeleteNodeGroupRequest
 from prism.node.v1.node_pb2 import DeleteNodeRequest
 from prism.project.v1.project_pb2 import DeleteProjectRequest
@@ -129,6 +129,29 @@ async def test_a_retry_removes_only_an_object_from_before_its_first_attempt(meth
     await REMOVALS[method](leader.api)
     with pytest.raises(NotFoundError):
         await REMOVALS[method](leader.api)
+
+
+@pytest.mark.parametrize("node", ["", "x"])
+async def test_a_retry_spares_an_image_that_was_pulled_after_its_first_attempt(node: str) -> None:
+    leader = Leader()
+    leader.run(register(name="x"))
+    # The node has kept the files for a sandbox, and a pull has given them their tag again.
+    image = Image()
+    copy = image.copies.add()
+    copy.create_time.FromSeconds(int(time.time()) - 3600)
+    copy.last_use_time.FromSeconds(int(time.time()) - 60)
+    delete = Mock(return_value=DeleteImageResponse())
+    leader.agents = {"GetImage": Mock(return_value=image), "DeleteImage": delete}
+    service = ImageServicer(leader.api, Mock(), Mock())
+    request = DeleteImageRequest(image="app:1", node=node)
+    caller.first_attempt_s.set(caller.accept_retry_age("90000"))
+    with pytest.raises(WrongStateError) as refused:
+        await service.DeleteImage(request, CALL)
+    assert refused.value.reason == "NEWER_THAN_REQUEST"
+    delete.assert_not_called()
+    caller.first_attempt_s.set(caller.accept_retry_age("30000"))
+    await service.DeleteImage(request, CALL)
+    delete.assert_called_once()
 
 
 async def test_a_control_node_that_repeats_a_delete_spares_a_new_volume(
