@@ -180,8 +180,9 @@ class ReplicaPlanner:
         self._noticed: set[str] = set()
         #: The gaps that count toward `_WIDENED_MAX`.
         self._widened: set[_Gap] = set()
-        #: The gaps that have given their turn to others after several failures, and until when.
-        self._postponed: dict[_Gap, int] = {}
+        #: The gaps that have given up such a turn after several failures, the next one first. Each
+        #: has its owner, and since when it is missed.
+        self._postponed: dict[_Gap, tuple[str, int]] = {}
         #: For each owner: the possibly missing replicas, and since when. Owners take turns.
         self._missing_by_owner: dict[str, dict[_Gap, int]] = {}
         self._running: set[_Gap] = set()
@@ -203,7 +204,9 @@ class ReplicaPlanner:
 
     def wanting_since_ms(self, now_ms: int) -> int:
         """Return when the oldest of these replicas was first missed; `now_ms` if there is none."""
-        return min((min(it.values()) for it in self._missing_by_owner.values()), default=now_ms)
+        active = (min(it.values()) for it in self._missing_by_owner.values())
+        postponed = (since_ms for _, since_ms in self._postponed.values())
+        return min(chain(active, postponed), default=now_ms)
 
     def expects_replica(self, machine: Machine, row: SavedRow) -> bool:
         """Return whether an object lacks a replica, and some place is left that can take it."""
@@ -246,7 +249,7 @@ class ReplicaPlanner:
             now_ms: Monotonic time.
             short_of_space: Ids of the nodes that have reported a shortage.
         """
-        if not machine.catalogue.rows and not self._missing_by_owner:
+        if not machine.catalogue.rows and not self._missing_by_owner and not self._postponed:
             self._unexamined.clear()
             self._noticed.clear()
             self._nodes = None
@@ -286,30 +289,35 @@ class ReplicaPlanner:
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
         is_failing = not succeeded and sum(it for it, _ in pauses.values()) >= _FAILING_MS
         if is_failing and task.gap in self._widened and len(self._widened) >= _WIDENED_MAX:
-            self._postpone(task, now_ms)
+            self._postpone(task.gap, task.row.owner)
 
-    def _postpone(self, task: ReplicaTask, now_ms: int) -> None:
+    def _postpone(self, gap: _Gap, owner: str) -> None:
         """Let another object get a farther replica first. This one may be too large, or damaged."""
-        self._widened.remove(task.gap)
-        del self._backoffs[task.gap]
-        gaps = self._missing_by_owner[task.row.owner]
-        del gaps[task.gap]
-        if not gaps:
-            del self._missing_by_owner[task.row.owner]
-        self._postponed[task.gap] = now_ms + _RETRY_MAX_MS
+        self._widened.remove(gap)
+        self._postponed[gap] = owner, self._missing_by_owner[owner].pop(gap)
+        if not self._missing_by_owner[owner]:
+            del self._missing_by_owner[owner]
+
+    def _add_gap(self, gap: _Gap, owner: str, now_ms: int) -> None:
+        _, since_ms = self._postponed.pop(gap, (owner, now_ms))
+        self._missing_by_owner.setdefault(owner, {}).setdefault(gap, since_ms)
 
     def _examine(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
         """Continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
             self._unexamined = list(rows)
-            self._postponed = {gap: end for gap, end in self._postponed.items() if end > now_ms}
         for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
                 if _is_missing(machine, nodes, gap) or self._admit_crowded(machine, nodes, gap):
-                    self._missing_by_owner.setdefault(row.owner, {}).setdefault(gap, now_ms)
+                    self._add_gap(gap, row.owner, now_ms)
         self._noticed.difference_update(self._unexamined[-_ROWS_PER_PASS:])
         del self._unexamined[-_ROWS_PER_PASS:]
+        # Postponed gaps get the turns that are left at the end of a round.
+        while self._postponed and not self._unexamined and len(self._widened) < _WIDENED_MAX:
+            gap, (owner, _) = next(iter(self._postponed.items()))
+            self._widened.add(gap)
+            self._add_gap(gap, owner, now_ms)
 
     def _admit_crowded(self, machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
         """Return whether an object with enough replicas gets a farther one now, and count it."""

@@ -16,6 +16,7 @@ from prism_control.state import failure_domains
 from prism_control.state.failure_domains import Domain
 from prism_control.state.logs import STORE, ChangeLog, LogRow
 from prism_control.state.nodes import OBJECT_STORE_LABEL, NodeRow
+from prism_control.state.objects import SavedRow
 from tests.rigs.state_builders import Driver, register
 from tests.unit.control.scheduler.harness import LABELS
 from tests.unit.control.state.histories import delete, first_log, start
@@ -152,25 +153,31 @@ def test_a_new_zone_does_not_delay_an_object_with_one_replica() -> None:
     assert len(tasks) + sum(len(nodes.settle_objects()) for _ in range(100)) == 100
 
 
-def test_objects_whose_copies_fail_do_not_keep_others_from_a_new_zone() -> None:
+@pytest.mark.parametrize("step_s", [1, 600])
+def test_objects_whose_copies_fail_do_not_keep_others_from_a_new_zone(step_s: int) -> None:
     nodes = Nodes("a2", "b1")
-    names = [nodes.save(f"snapshot://old-{it}", "n1", "a2", copies=2).reference for it in range(40)]
-    copied: set[str] = set()
+    planner = nodes.planner
+    rows = [nodes.save(f"snapshot://old-{it}", "n1", "a2", copies=2) for it in range(40)]
+    healthy = rows[17:-17]
+    copied: set[SavedRow] = set()
+    failed: set[SavedRow] = set()
 
-    def run(seconds: range, failing: list[str]) -> None:
-        for now_ms in (1000 * each for each in seconds):
-            for task in nodes.planner.plan(nodes.machine, now_ms, ()):
-                succeeded = task.row.reference not in failing
-                nodes.planner.finish(task, now_ms, succeeded=succeeded)
-                if succeeded:
+    def run(steps: range, possible: list[SavedRow]) -> None:
+        for now_ms in (1000 * step_s * each for each in steps):
+            for task in planner.plan(nodes.machine, now_ms, ()):
+                planner.finish(task, now_ms, succeeded=task.row in possible)
+                (copied if task.row in possible else failed).add(task.row)
+                if task.row in possible:
                     nodes.hold(task.node_id, task.row.reference)
-                    copied.add(task.row.reference)
-            assert nodes.planner.wanting_count < 10
+            assert planner.wanting_count < 10
 
-    run(range(120), failing=names[:17] + names[-17:])
-    assert copied == set(names[17:-17])
-    run(range(120, 900), failing=[])
-    assert copied == set(names)
+    run(range(120), healthy)
+    assert copied == set(healthy)
+    assert planner.wanting_since_ms(10**9) == 0
+    assert not any(planner.expects_farther_replica(nodes.machine, it) for it in failed)
+    run(range(120, 900), rows)
+    assert copied == set(rows)
+    assert planner.wanting_since_ms(10**9) == 10**9
 
 
 def test_a_create_waits_for_a_farther_replica_until_an_attempt_fails() -> None:
