@@ -100,6 +100,7 @@ _BUFFER_BYTES: Final = 64 * 1024
 _ACCEPT_PAUSE_S: Final = 0.5
 #: The value of SO_LINGER with which closing a socket resets its connection.
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
+_END_ON_CLOSE: Final = struct.pack("ii", 0, 0)
 
 
 class _ProgramTls(ssl.SSLObject):
@@ -379,10 +380,8 @@ class Proxy:
                 while data := await loop.sock_recv(source, _BUFFER_BYTES):
                     await loop.sock_sendall(target, data)
                     await wait_for_turn()
-            except OSError:  # the other side must not take this for the end of data
+            except OSError:
                 is_reset = True
-                for each in (source, target):
-                    each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 raise
             # Only one call on a socket reports its reset. If that was a send, this direction has
             # read an end of file. So the other direction must first handle its error.
@@ -393,9 +392,15 @@ class Proxy:
         address = program.getsockname()[0].removeprefix("::ffff:")
         with await self._ask_for_socket(Connect, sandbox, address) as server:
             server.setblocking(False)
+            # Each other end of the tunnel, even that of this process, must not look like the end
+            # of data. So it is a reset until both directions have ended.
+            for each in (program, server):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             async with asyncio.TaskGroup() as both:
                 both.create_task(copy(program, server))
                 both.create_task(copy(server, program))
+            for each in (program, server):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _END_ON_CLOSE)
 
     async def _send(self, message: Message) -> None:
         async with self._send_lock:
