@@ -132,12 +132,19 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 
-@pytest.mark.parametrize("choice", ["reschedule", "restore"])
-async def test_a_stage_never_goes_on_after_the_loss_of_its_node(
-    prism: AsyncPrism, directory: Path, choice: str
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"on_node_loss": "reschedule"},
+        {"on_node_loss": "restore", "history": "1h"},
+        {"on_preemption": "requeue", "priority": "batch"},
+    ],
+)
+async def test_a_stage_never_starts_again_without_its_files(
+    prism: AsyncPrism, directory: Path, options: dict[str, str]
 ) -> None:
     with pytest.raises(BuildError, match="leave out on_node_loss"):
-        await run_build(prism, directory, "FROM busybox:1", on_node_loss=choice, history="1h")
+        await run_build(prism, directory, "FROM busybox:1", **options)
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 

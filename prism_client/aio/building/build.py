@@ -430,11 +430,11 @@ class _Build:
         options = self._with_defaults(overrides)
         connection, record, origin = await create_sandbox(self._connection, image, options)
         sandbox = await self._stack.enter_async_context(AsyncSandbox(connection, record, origin))
-        # On another node, the stage could lack the files of earlier instructions.
-        if record.spec.on_node_loss not in _ENDS_WITH_NODE:
+        is_requeued = record.spec.on_preemption == sandbox_pb2.ON_PREEMPTION_REQUEUE
+        if is_requeued or record.spec.on_node_loss not in _ENDS_WITH_NODE:
             raise ClientError(
-                "a build must end if its node is lost: leave out on_node_loss, and volumes on "
-                "network storage"
+                "a stage that starts again could lack the files of earlier instructions: leave out "
+                'on_node_loss, on_preemption="requeue", and volumes on network storage'
             )
         return sandbox
 
