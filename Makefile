@@ -193,7 +193,7 @@ VM_TESTS = tests/integration/agent/suite tests/integration/agent/runtimes/test_v
   tests/integration/test_reverse.py::test_a_reverse_forward_streams_in_other_runtimes
 
 vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm TESTS=FILE. The default is emulation, which is slow.
-	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 --table $(or $(TESTS),$(VM_TESTS))
+	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 $(or $(TESTS),--table $(VM_TESTS))
 
 vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \

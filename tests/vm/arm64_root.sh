@@ -51,7 +51,7 @@ if ! cmp -s constraints.txt "$copy/.venv/constraints.txt"; then
   pip install --target "$packages" --python-version "${python#python}" --only-binary :all: \
     --platform linux_aarch64 --platform manylinux2014_aarch64 --platform manylinux_2_28_aarch64 \
     --platform manylinux_2_34_aarch64 -c constraints.txt "$wheels"/*.whl \
-    pytest pytest-asyncio pytest-timeout hypothesis
+    pytest pytest-asyncio pytest-timeout pytest-xdist hypothesis
   mv "$packages/bin" "$copy/.venv/bin"
   ln -s /usr/bin/python3 "$copy/.venv/bin/python"
   echo "home = /usr/bin" >"$copy/.venv/pyvenv.cfg"
