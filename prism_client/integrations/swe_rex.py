@@ -23,6 +23,7 @@ import sys
 import tempfile
 import uuid
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -162,11 +163,13 @@ class _Runtime(RemoteRuntime):
         try:
             return await self._send("POST", f"{self._api_url}/{endpoint}", **options)
         except (aiohttp.ClientError, asyncio.TimeoutError):
-            # A broken connection has no reason, but the error of a file call has one.
-            with suppress(PrismError), self._faults.guard():
-                await run_in_thread(self._sandbox.files.exists, "/")
+            # A broken connection has no reason, but the error of a command has one.
+            await self._faults.probe(self._exec)
             self._faults.check()
             raise
+
+    async def _exec(self, command: list[str], **options: Any) -> None:
+        await run_in_thread(partial(self._sandbox.exec, command, **options))
 
 
 def _upload_form(request: UploadRequest, stack: ExitStack) -> aiohttp.FormData:

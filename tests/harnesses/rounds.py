@@ -21,16 +21,21 @@ _THINK_S: Final = 5
 
 @dataclass(frozen=True)
 class Round:
-    """When a node is killed: "never", "each minute", or "between" or "during" commands."""
+    """When a node is killed: "never", "each minute", or "between" or "during" commands.
+
+    With `is_back_first`, the node has started again before the next command.
+    """
 
     kills: str
     has_switch: bool = False
     script: Sequence[str] = RIGHT
+    is_back_first: bool = False
 
 
 ROUNDS: Final = {
     "calm": Round("never"),
     "off-between": Round("between"),
+    "off-reboot": Round("between", is_back_first=True),
     "off-during": Round("during"),
     "on-between": Round("between", has_switch=True),
     "on-during": Round("during", has_switch=True),
@@ -116,9 +121,12 @@ async def _kill_at_second_command(
         while not (has_run.is_set() or playing.done() or _count_sleeps() >= len(players)):
             await asyncio.wait([playing], timeout=0.5)
     killed = await lab.kill_node()
+    if plan.is_back_first:
+        await replace_node(lab)
     is_killed.set()
     may_run.set()
-    await replace_node(lab)
+    if not plan.is_back_first:
+        await replace_node(lab)
     return await playing, killed
 
 

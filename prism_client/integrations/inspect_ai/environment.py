@@ -10,7 +10,6 @@ import shlex
 import socket
 import uuid
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, overload
 
@@ -192,14 +191,10 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         try:
             if own and not interrupted:
                 # The model reaches other services over the network, so no call notices their loss.
-                await asyncio.gather(*(each._probe() for each in own[1:]))
+                await asyncio.gather(*(it._faults.probe(it._sandbox.exec) for it in own[1:]))
                 own[0]._faults.check()
         finally:
             await complete(release)
-
-    async def _probe(self) -> None:
-        with suppress(PrismError), self._faults.guard():
-            await self._sandbox.files.exists("/")
 
     async def _delete(self) -> None:
         try:
