@@ -388,19 +388,18 @@ class Proxy:
             await asyncio.sleep(0)
             if not is_reset:
                 target.shutdown(socket.SHUT_WR)
+                target.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _END_ON_CLOSE)
 
         address = program.getsockname()[0].removeprefix("::ffff:")
         with await self._ask_for_socket(Connect, sandbox, address) as server:
             server.setblocking(False)
-            # Each other end of the tunnel, even that of this process, must not look like the end
-            # of data. So it is a reset until both directions have ended.
+            # No failure may look like the end of data, not even the end of this process. So each
+            # side gets a reset unless the other side has ended its data.
             for each in (program, server):
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             async with asyncio.TaskGroup() as both:
                 both.create_task(copy(program, server))
                 both.create_task(copy(server, program))
-            for each in (program, server):
-                each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _END_ON_CLOSE)
 
     async def _send(self, message: Message) -> None:
         async with self._send_lock:

@@ -114,3 +114,21 @@ async def test_in_each_order_only_a_clean_end_arrives_as_one(
             async with asyncio.timeout(30):
                 received = await _play(events, end, data, is_host)
             assert received == (data if end == "clean" else None), events
+
+
+async def test_no_reset_follows_a_complete_answer() -> None:
+    accepted, program = connection()
+    dialled, host = connection()
+    data = b"answer"
+    with accepted, program, dialled, host:
+        host.sendall(data)
+        host.shutdown(socket.SHUT_WR)
+        proxy = Mock(_ask_for_socket=AsyncMock(return_value=dialled))
+        tunnel = asyncio.ensure_future(vars(Proxy)["_tunnel"](proxy, Mock(), accepted))  # noqa: TID251
+        program.setblocking(False)
+        async with asyncio.timeout(30):
+            assert await _read_all(program) == data
+        # A reset would drop what a slow program has not read yet.
+        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER) == 0
+        tunnel.cancel()
+        await asyncio.wait((tunnel,))
