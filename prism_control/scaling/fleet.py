@@ -323,9 +323,7 @@ class Fleet:
             return f"the node group {group.name} cannot grow: {why}"
         return None
 
-    def _place(
-        self, shape: Shape, count: int, awaited: list[str], reason: str = "sandboxes wait"
-    ) -> int:
+    def _place(self, shape: Shape, count: int, awaited: list[str]) -> int:
         """Allocate sandboxes, and return the number of those that found no room.
 
         Args:
@@ -333,7 +331,6 @@ class Fleet:
             count: The number of sandboxes.
             awaited: The names of the machines for which the sandboxes wait are appended to this
                 list.
-            reason: Why machines start or stay, for the log of decisions.
         """
         used: set[str] = set()
         if shape.gang is not None and shape.gang.together:
@@ -355,13 +352,13 @@ class Fleet:
                 count -= placed
         for row in list(self._instances.values()):
             if self._can_reactivate(row) and (placed := _fill(self._views[row.name], shape, count)):
-                self.set(row, InstanceState.WANTED, reason)
+                self.set(row, InstanceState.WANTED, "sandboxes wait")
                 awaited.append(row.name)
                 count -= placed
         limits = {}
         for group in self._cheapest(shape):
             while count and not (limit := self._limit(group)):
-                awaited.append(name := self._start(group, reason))
+                awaited.append(name := self._start(group, "sandboxes wait"))
                 if not group.is_known:
                     return 0
                 count -= _fill(self._starting[name], shape, count)
@@ -508,23 +505,39 @@ class Fleet:
         return total
 
     def moving(self) -> Counter[Shape]:
-        """Count the sandboxes that will move away from nodes that will be reclaimed soon."""
+        """Count the sandboxes that will move away from nodes that will be reclaimed soon.
+
+        Gangs are left out, because the room for a member depends on where the others are.
+        """
         shapes = Counter[Shape]()
         for row in self._instances.values():
             if row.state is InstanceState.ENDING and row.name in self._views:
                 shapes.update(self._movable_shapes(self._views[row.name]))
-        return shapes
+        return Counter({shape: count for shape, count in shapes.items() if shape.gang is None})
 
     def make_room_to_move(self, shape: Shape, count: int) -> Amounts:
-        """Allocate moving sandboxes on nodes that can run them; return the allocated resources."""
+        """Allocate moving sandboxes on nodes that can run them; return the allocated resources.
+
+        The time is short, so this does not try groups whose machines are not known yet.
+        """
         unplaced = count
-        awaited: list[str] = []
+        reason = "others end soon"
         for name, view in self._active():
-            if name in self._views and (placed := _fill(view, shape, unplaced)):
-                awaited.append(name)
+            if placed := _fill(view, shape, unplaced):
+                self._awaited.add(name)
                 unplaced -= placed
-        unplaced = self._place(shape, unplaced, awaited, "others end soon")
-        self._awaited.update(awaited)
+            if not unplaced:
+                break
+        for row in list(self._instances.values()) if unplaced else ():
+            if self._can_reactivate(row) and (
+                placed := _fill(self._views[row.name], shape, unplaced)
+            ):
+                self.set(row, InstanceState.WANTED, reason)
+                self._awaited.add(row.name)
+                unplaced -= placed
+        for group in self._cheapest(shape) if unplaced else ():
+            while unplaced and group.is_known and not self._limit(group):
+                unplaced -= _fill(self._starting[self._start(group, reason)], shape, unplaced)
         return Amounts(*((count - unplaced) * each for each in _to_amounts(shape.needs)))
 
     def _free(self) -> Amounts:

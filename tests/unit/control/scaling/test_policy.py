@@ -510,3 +510,15 @@ def test_a_replacement_has_the_labels_that_the_moving_sandboxes_select(has_other
     fleet.run(register("new", name=new.name, capacity=SMALL, labels=labels))
     assert fleet.plan(1000) == {}
     assert fleet.plan(MINUTE) == {}, "the replacement is empty, but not surplus"
+
+
+def test_a_replacement_does_not_wait_for_a_group_that_never_had_a_node():
+    fleet = Fleet(group("spot"))
+    fleet.run(create("s", on_node_loss=OnNodeLoss.RESCHEDULE))
+    fleet.plan()
+    (old,) = fleet.driver.machine.instances()
+    fleet.run(register("old", name=old.name, capacity=SMALL))
+    assert "s" in fleet.placed()
+    fleet.run(PutNodeGroup(group("gpu", capacity=ResourceAmounts()), is_new=True))
+    fleet.run(ChangeInstances((InstanceChange(old.name, "spot", ENDING),)))
+    assert fleet.plan(1000) == {("spot", WANTED): 1}
