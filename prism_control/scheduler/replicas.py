@@ -200,7 +200,7 @@ class ReplicaPlanner:
     @property
     def wanting_count(self) -> int:
         """Number of replicas that were missing when their objects were last examined."""
-        return sum(map(len, self._missing_by_owner.values()))
+        return sum(map(len, self._missing_by_owner.values())) + len(self._postponed)
 
     def wanting_since_ms(self, now_ms: int) -> int:
         """Return when the oldest of these replicas was first missed; `now_ms` if there is none."""
@@ -259,7 +259,7 @@ class ReplicaPlanner:
         self._examine(machine, nodes, now_ms)
         tasks: list[ReplicaTask] = []
         compared = 0
-        for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
+        for _ in range(min(_ROWS_PER_PASS, self.wanting_count - len(self._postponed))):
             if compared >= _NODES_PER_PASS:
                 break
             gap = self._next_gap(machine, nodes)
@@ -313,11 +313,20 @@ class ReplicaPlanner:
                     self._add_gap(gap, row.owner, now_ms)
         self._noticed.difference_update(self._unexamined[-_ROWS_PER_PASS:])
         del self._unexamined[-_ROWS_PER_PASS:]
-        # Postponed gaps get the turns that are left at the end of a round.
-        while self._postponed and not self._unexamined and len(self._widened) < _WIDENED_MAX:
-            gap, (owner, _) = next(iter(self._postponed.items()))
-            self._widened.add(gap)
-            self._add_gap(gap, owner, now_ms)
+        self._resume(machine, nodes, now_ms)
+
+    def _resume(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
+        """Give postponed gaps the turns that the scan has left, and forget the closed ones."""
+        for gap, (owner, _) in [*islice(self._postponed.items(), _ROWS_PER_PASS)]:
+            row = machine.catalogue.rows.get(gap.reference)
+            if row is None or not _is_crowded(machine, nodes, row):
+                del self._postponed[gap]
+                self._backoffs.pop(gap, None)
+            elif len(self._widened) < _WIDENED_MAX:
+                self._widened.add(gap)
+                self._add_gap(gap, owner, now_ms)
+            else:
+                break
 
     def _admit_crowded(self, machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
         """Return whether an object with enough replicas gets a farther one now, and count it."""

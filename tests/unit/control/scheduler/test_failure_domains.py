@@ -169,15 +169,27 @@ def test_objects_whose_copies_fail_do_not_keep_others_from_a_new_zone(step_s: in
                 (copied if task.row in possible else failed).add(task.row)
                 if task.row in possible:
                     nodes.hold(task.node_id, task.row.reference)
-            assert planner.wanting_count < 10
 
     run(range(120), healthy)
+    assert planner.wanting_count == len(rows) - len(healthy)
     assert copied == set(healthy)
     assert planner.wanting_since_ms(10**9) == 0
     assert not any(planner.expects_farther_replica(nodes.machine, it) for it in failed)
     run(range(120, 900), rows)
     assert copied == set(rows)
     assert planner.wanting_since_ms(10**9) == 10**9
+
+
+def test_postponed_objects_are_forgotten_when_the_new_zone_is_gone() -> None:
+    nodes = Nodes("a2", "b1")
+    for number in range(100):
+        nodes.save(f"snapshot://old-{number}", "n1", "a2", copies=2)
+    for now_ms in range(0, 200_000, 1000):
+        for task in nodes.planner.plan(nodes.machine, now_ms, ()):
+            nodes.planner.finish(task, now_ms, succeeded=False)
+    assert nodes.planner.wanting_count == 100
+    assert nodes.planner.plan(nodes.machine, 200_000, ("b1",)) == []
+    assert nodes.planner.wanting_count == 0
 
 
 def test_a_create_waits_for_a_farther_replica_until_an_attempt_fails() -> None:
