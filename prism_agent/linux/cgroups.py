@@ -95,6 +95,9 @@ class Cgroups(Protocol):
     def cpu_quota_us(self, name: str) -> int:
         """Return the CPU time that a cgroup gets in each period; 0 if it has no limit."""
 
+    def throttled_periods(self, name: str) -> int:
+        """Return in how many periods a cgroup has used up its CPU time."""
+
     def threads(self, name: str) -> list[int]:
         """Return the ids of the threads in a cgroup."""
 

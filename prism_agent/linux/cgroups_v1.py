@@ -166,6 +166,11 @@ class CgroupsV1(CgroupsBase):
         has_limit = "cpu" in self._controllers
         return read_number(self._file(name, "cpu.cfs_quota_us")) if has_limit else 0
 
+    def throttled_periods(self, name: str) -> int:
+        """Return in how many periods a cgroup has used up its CPU time."""
+        has_limit = "cpu" in self._controllers
+        return read_field(self._file(name, "cpu.stat"), "nr_throttled") if has_limit else 0
+
     def threads(self, name: str) -> list[int]:
         """Return the ids of the threads in a cgroup."""
         return list(map(int, read_text(f"{self._controllers['memory']}/{name}/tasks").split()))

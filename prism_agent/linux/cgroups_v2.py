@@ -129,6 +129,10 @@ class CgroupsV2(CgroupsBase):
         quota = read_text(f"{self._root}/{name}/cpu.max").partition(" ")[0]
         return int(quota) if quota.isdigit() else 0
 
+    def throttled_periods(self, name: str) -> int:
+        """Return in how many periods a cgroup has used up its CPU time."""
+        return read_field(f"{self._root}/{name}/cpu.stat", "nr_throttled")
+
     def threads(self, name: str) -> list[int]:
         """Return the ids of the threads in a cgroup."""
         return list(map(int, read_text(f"{self._root}/{name}/cgroup.threads").split()))

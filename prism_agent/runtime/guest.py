@@ -117,6 +117,9 @@ class CpuFootprint(Protocol):
 class Footprint(CpuFootprint, Protocol):
     """Measures a guest's resource usage, for the pressure guards and execs. All methods block."""
 
+    def throttled_s(self) -> float:
+        """Return the length of all periods in which the guest has used up its CPU time."""
+
     def memory_bytes(self) -> int:
         """Return the guest's memory usage, including caches."""
 

@@ -218,6 +218,9 @@ class _CgroupFootprint:
     def cpu_limit_cores(self) -> float:
         return self.cgroups.cpu_quota_us(self.name) / CPU_PERIOD_US or os.cpu_count() or 1
 
+    def throttled_s(self) -> float:
+        return self.cgroups.throttled_periods(self.name) * CPU_PERIOD_US / 1e6
+
     def threads(self) -> list[int]:
         return self.cgroups.threads(self.name)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from signal import SIGKILL
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -30,6 +31,10 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.errors import QueueFullError, SandboxGoneError
 from prism_contract.limits import DISCONNECT_GRACE_S
 from prism_contract.names import generate_id
+from prism_contract.origins import BY_SANDBOX
+
+#: Five periods of the CPU limit.
+_THROTTLING_SAMPLE_S: Final = 0.5
 
 
 class ExecManager(ExecTracker):
@@ -78,10 +83,22 @@ class ExecManager(ExecTracker):
                 if exec_ is not None:
                     await self._wait_for_start(exec_, end_s)
         except TimeoutError:
-            raise SandboxGoneError("the sandbox's supervisor does not answer") from None
+            raise await self._explain_silence(was_sent=exec_ is not None) from None
         if exec_.start_errno:
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
+
+    async def _explain_silence(self, *, was_sent: bool) -> SandboxGoneError:
+        """Blame the programs if they use up the CPU time that the supervisor shares with them."""
+        text = "the sandbox's supervisor does not answer"
+        if was_sent and self.link.client is not None and (footprint := self._meter.footprint):
+            # The CPU time itself says little: after a burst, the kernel gives none for seconds.
+            before_s = footprint.throttled_s()
+            await asyncio.sleep(_THROTTLING_SAMPLE_S)
+            if footprint.throttled_s() - before_s > _THROTTLING_SAMPLE_S / 2:
+                text += ", because the programs have used up its CPU time"
+                return SandboxGoneError(text, metadata=BY_SANDBOX)
+        return SandboxGoneError(text)
 
     def keeping_output(self, start: sandbox_pb2.ExecStart) -> AbstractContextManager[None]:
         """Keep the output of a request during a block. A request without an id gets one.

@@ -1,14 +1,18 @@
 """Programs that try to outlive their time limit, or to keep others from running."""
 
+import asyncio
 import itertools
 import os
 import signal
 from pathlib import Path
 
+import grpc
+import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.limits import MIB
+from prism_contract.rpc.status import from_rpc_error
 from tests import needs
 from tests.rigs.agent.process import AgentProcess, ExecCall
 from tests.rigs.agent.shared_fixtures import SHARED_LOOP
@@ -140,3 +144,25 @@ async def test_time_limit_holds_for_a_fork_bomb_that_has_used_up_the_memory(
     assert bomb.code == 137
     await until_processes_are(agent, sandbox, 0)
     assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
+
+
+async def test_a_silent_supervisor_is_the_fault_of_programs_only_at_their_cpu_limit(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    async def find_origin(script: str) -> str:
+        sandbox = f"sb-hostile-{next(_numbers)}"
+        await control_plane.create(sandbox, spec=limited(cpu_millicores=30))
+        await agent.sh(sandbox, f"({script}) >/dev/null 2>&1 &")
+        # A real attack needs a thousand processes, and does not work each time.
+        (supervisor,) = agent.supervised(sandbox)
+        os.kill(supervisor, signal.SIGSTOP)
+        try:
+            with pytest.raises(grpc.RpcError, match="supervisor does not answer") as silent:
+                await agent.run(sandbox, ["true"])
+        finally:
+            os.kill(supervisor, signal.SIGCONT)
+            await control_plane.delete(sandbox)
+        return from_rpc_error(silent.value).origin
+
+    origins = await asyncio.gather(find_origin("while :; do :; done"), find_origin("sleep 600"))
+    assert origins == ["sandbox", "cluster"]
