@@ -26,6 +26,7 @@ from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.leases import Leases
 from prism_client.integrations.task_volumes import own_volumes
 from prism_client.sync import event_loop
+from prism_contract.errors import SandboxGoneError
 from tests.rigs.fakes.prism import FakePrism
 
 #: The end of a command that could not read the files of its image.
@@ -269,3 +270,26 @@ def test_a_restart_of_the_node_is_a_fault_for_a_trial_with_only_a_model() -> Non
     asyncio.run(faults.watch("main", AsyncMock()))
     with pytest.raises(RuntimeError, match="requests to the model"):
         asyncio.run(faults.check())
+
+
+def test_a_sandbox_that_has_stopped_after_a_recovery_is_a_fault_for_a_trial() -> None:
+    found = load("harbor/faults.py", Mock(), "harbor")
+    before = pb.Sandbox(state=pb.SANDBOX_STATE_READY)
+    now = pb.Sandbox(state=pb.SANDBOX_STATE_STOPPED, reason="NODE_MEMORY_PRESSURE", recoveries=1)
+    connection = Mock()
+    connection.to.return_value.call = AsyncMock(return_value=pb.ListExecsResponse())
+    faults = found["Faults"](connection, "trial")
+    faults.watch.__globals__["get_with_usage"] = AsyncMock(side_effect=[before, now, now])
+    faults.watch.__globals__["AsyncSandbox"] = Mock(return_value=AsyncMock())  # it has its files
+    asyncio.run(faults.watch("main", AsyncMock()))
+    with pytest.raises(RuntimeError, match="NODE_MEMORY_PRESSURE"):
+        asyncio.run(faults.check())
+
+
+async def test_programs_that_hold_up_a_probe_are_no_fault_of_the_cluster() -> None:
+    latch = FaultLatch()
+    await latch.probe(AsyncMock(side_effect=SandboxGoneError("its supervisor does not answer")))
+    assert latch.fault is None
+    lost = SandboxGoneError("it has ended", metadata={"cause": "PROCESS_LOST"})
+    await latch.probe(AsyncMock(side_effect=lost))
+    assert latch.fault is lost

@@ -153,12 +153,13 @@ class Faults:
             if has_moved:
                 # This waits for the recovery, and fails if something is lost.
                 await AsyncSandbox(self._connection, initial).files.exists("/")
-            elif now.state != READY:
+                now = await get_with_usage(self._connection, initial.id)
+            if now.state != READY and not is_in_recovery(now):
                 condition = condition_of(now)
                 if origin_of(condition.cause) == "sandbox":
                     return None
                 return f"its sandbox is {condition.state} ({condition.cause}) {now.message}".strip()
-            elif now.ready_time != initial.ready_time:
+            if not has_moved and now.ready_time != initial.ready_time:
                 return "its sandbox was started again, or its node was lost for a while"
             listed = await self._list_execs(now)
             if DATA_UNAVAILABLE in (now.reason, *(each.exit.reason for each in listed.execs)):
