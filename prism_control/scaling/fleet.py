@@ -518,7 +518,8 @@ class Fleet:
     def make_room_to_move(self, shape: Shape, count: int) -> Amounts:
         """Allocate moving sandboxes on nodes that can run them; return the allocated resources.
 
-        The time is short, so this does not try groups whose machines are not known yet.
+        The time is short, so this does not try groups whose machines are not known. `make_room`
+        does that, as soon as the sandboxes wait.
         """
         unplaced = count
         reason = "others end soon"

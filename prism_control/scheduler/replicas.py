@@ -316,13 +316,13 @@ class ReplicaPlanner:
         self._resume(machine, nodes, now_ms)
 
     def _resume(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
-        """Give postponed gaps the turns that the scan has left, and forget the closed ones."""
+        """Give postponed gaps the turns that a whole scan has left, and forget the closed ones."""
         for gap, (owner, _) in [*islice(self._postponed.items(), _ROWS_PER_PASS)]:
             row = machine.catalogue.rows.get(gap.reference)
             if row is None or not _is_crowded(machine, nodes, row):
                 del self._postponed[gap]
                 self._backoffs.pop(gap, None)
-            elif len(self._widened) < _WIDENED_MAX:
+            elif not self._unexamined and len(self._widened) < _WIDENED_MAX:
                 self._widened.add(gap)
                 self._add_gap(gap, owner, now_ms)
             else:

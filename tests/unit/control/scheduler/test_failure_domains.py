@@ -180,6 +180,20 @@ def test_objects_whose_copies_fail_do_not_keep_others_from_a_new_zone(step_s: in
     assert planner.wanting_since_ms(10**9) == 10**9
 
 
+def test_postponed_objects_wait_for_the_end_of_a_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{ReplicaPlanner.__module__}._ROWS_PER_PASS", 25)
+    nodes = Nodes("a2", "b1")
+    rows = [nodes.save(f"snapshot://old-{it}", "n1", "a2", copies=2) for it in range(496)]
+    left = set(rows[16:])
+    for now_ms in range(0, 1_500_000, 1000):
+        for task in nodes.planner.plan(nodes.machine, now_ms, ()):
+            nodes.planner.finish(task, now_ms, succeeded=task.row in left)
+            if task.row in left:
+                nodes.hold(task.node_id, task.row.reference)
+                left.remove(task.row)
+    assert not left
+
+
 def test_postponed_objects_are_forgotten_when_the_new_zone_is_gone() -> None:
     nodes = Nodes("a2", "b1")
     for number in range(100):
