@@ -9,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.rollouts import is_fault
 from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import ClusterFaultError
-from prism_contract.errors import REPEAT, PrismError, SandboxGoneError
+from prism_contract.errors import REPEAT, PrismError
 
 #: The model can replace the program of a probe with one that never ends.
 _PROBE_TIMEOUT_S: Final = 10
@@ -50,11 +50,7 @@ class FaultLatch:
         The image need not have the program: that error is no fault of the cluster.
         """
         with suppress(PrismError), self.guard():
-            try:
-                await run(["true"], helper=True, timeout=_PROBE_TIMEOUT_S)
-            except SandboxGoneError as error:
-                if error.cause:  # otherwise it still runs, and its programs may hold up the command
-                    raise
+            await run(["true"], helper=True, timeout=_PROBE_TIMEOUT_S)
 
 
 def is_in_recovery(sandbox: pb.Sandbox) -> bool:

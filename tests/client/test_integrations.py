@@ -26,7 +26,6 @@ from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.leases import Leases
 from prism_client.integrations.task_volumes import own_volumes
 from prism_client.sync import event_loop
-from prism_contract.errors import SandboxGoneError
 from tests.rigs.fakes.prism import FakePrism
 
 #: The end of a command that could not read the files of its image.
@@ -284,12 +283,3 @@ def test_a_sandbox_that_has_stopped_after_a_recovery_is_a_fault_for_a_trial() ->
     asyncio.run(faults.watch("main", AsyncMock()))
     with pytest.raises(RuntimeError, match="NODE_MEMORY_PRESSURE"):
         asyncio.run(faults.check())
-
-
-async def test_programs_that_hold_up_a_probe_are_no_fault_of_the_cluster() -> None:
-    latch = FaultLatch()
-    await latch.probe(AsyncMock(side_effect=SandboxGoneError("its supervisor does not answer")))
-    assert latch.fault is None
-    lost = SandboxGoneError("it has ended", metadata={"cause": "PROCESS_LOST"})
-    await latch.probe(AsyncMock(side_effect=lost))
-    assert latch.fault is lost
