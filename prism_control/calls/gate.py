@@ -373,6 +373,8 @@ class Gate:
         try:
             row = await self._waiter.wait_until(before.id, is_known, deadline_s)
         except DeadlineError:
+            if error.reason == SandboxGoneError.reason and error.origin == "sandbox":
+                return error  # its programs hold up its supervisor, so it has not ended
             # A node without a leader cannot report, and its sandbox may still come back.
             return _repeat(before) if is_restorable(before) else error
         if row is None:

@@ -33,6 +33,7 @@ from prism_contract.limits import DISCONNECT_GRACE_S
 from prism_contract.names import generate_id
 from prism_contract.origins import BY_SANDBOX
 
+_SILENT: Final = "the sandbox's supervisor does not answer"
 #: Five periods of the CPU limit.
 _THROTTLING_SAMPLE_S: Final = 0.5
 
@@ -81,24 +82,31 @@ class ExecManager(ExecTracker):
                 if exec_ is None and context is not None:
                     exec_ = self._launch(start, exec_id, context)
                 if exec_ is not None:
-                    await self._wait_for_start(exec_, end_s)
+                    await self._wait_for_supervisor(exec_, end_s)
         except TimeoutError:
-            raise await self._explain_silence(was_sent=exec_ is not None) from None
+            raise SandboxGoneError(_SILENT) from None
         if exec_.start_errno:
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
 
-    async def _explain_silence(self, *, was_sent: bool) -> SandboxGoneError:
-        """Blame the programs if they use up the CPU time that the supervisor shares with them."""
-        text = "the sandbox's supervisor does not answer"
-        if was_sent and self.link.client is not None and (footprint := self._meter.footprint):
+    async def _wait_for_supervisor(self, exec_: Exec, end_s: float) -> None:
+        """Like `_wait_for_start`, but blame programs that take the supervisor's CPU time."""
+        try:
+            await self._wait_for_start(exec_, end_s)
+        except TimeoutError:
+            if (footprint := self._meter.footprint) is None:
+                raise
             # The CPU time itself says little: after a burst, the kernel gives none for seconds.
             before_s = footprint.throttled_s()
-            await asyncio.sleep(_THROTTLING_SAMPLE_S)
-            if footprint.throttled_s() - before_s > _THROTTLING_SAMPLE_S / 2:
-                text += ", because the programs have used up its CPU time"
-                return SandboxGoneError(text, metadata=BY_SANDBOX)
-        return SandboxGoneError(text)
+            try:
+                now_s = asyncio.get_running_loop().time()
+                await self._wait_for_start(exec_, now_s + _THROTTLING_SAMPLE_S)
+            except TimeoutError:
+                is_throttled = footprint.throttled_s() - before_s > _THROTTLING_SAMPLE_S / 2
+                if not is_throttled or self.link.client is None:
+                    raise
+                text = f"{_SILENT}, because the programs have used up its CPU time"
+                raise SandboxGoneError(text, metadata=BY_SANDBOX) from None
 
     def keeping_output(self, start: sandbox_pb2.ExecStart) -> AbstractContextManager[None]:
         """Keep the output of a request during a block. A request without an id gets one.

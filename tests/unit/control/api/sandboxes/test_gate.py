@@ -18,6 +18,7 @@ from prism_contract.errors import (
     SandboxGoneError,
     WrongStateError,
 )
+from prism_contract.origins import BY_SANDBOX
 from prism_control.api.access.rules import ROLES
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.sandboxes.kept_requests import KeptRequests
@@ -152,6 +153,16 @@ async def test_a_call_is_repeated_if_its_sandbox_ends_before_its_start_is_report
     cause = await Gate(leader.api, CALL).explain(before, SandboxGoneError("the sandbox ended"))
     assert comes_back(before, cause)
     assert (leader.sandbox("sb-2").epoch == 2) == is_reported
+
+
+async def test_a_call_that_the_programs_hold_up_is_not_repeated(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_control.calls.gate._REPORT_WAIT_S", 0)
+    leader.run(create("sb-2", on_node_loss=OnNodeLoss.RESTORE, history_ms=1000))
+    leader.place("sb-2")
+    silent = SandboxGoneError("its supervisor does not answer", metadata=BY_SANDBOX)
+    assert await Gate(leader.api, CALL).explain(leader.sandbox("sb-2"), silent) is silent
 
 
 async def test_a_call_without_a_deadline_waits_for_ten_minutes(
