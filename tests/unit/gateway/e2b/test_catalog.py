@@ -55,10 +55,13 @@ async def test_the_url_of_an_upload_has_the_prefix_of_its_request(
     request = Mock(
         path_params={"name": "a", "hash": "ab" * 32},
         headers={"host": "api.example.org"},
-        scope={"raw_path": f"{prefix}/templates/a/files/".encode()},
+        scope={
+            "raw_path": f"{prefix}/templates/a/files/".encode(),
+            "headers": [(b"x-forwarded-proto", b"https, http")],
+        },
     )
     answer = await dict(routes)["GET /templates/{name:path}/files/{hash}"](request)
-    assert f"://api.example.org{prefix}/template-files/".encode() in answer.body
+    assert f"https://api.example.org{prefix}/template-files/".encode() in answer.body
 
 
 @pytest.mark.parametrize("name", ["library/base", "docker.io/app", "ghcr.io/app", "a:b:c"])
