@@ -103,10 +103,14 @@ class ExecManager(ExecTracker):
                 await self._wait_for_start(exec_, now_s + _THROTTLING_SAMPLE_S)
             except TimeoutError:
                 is_throttled = footprint.throttled_s() - before_s > _THROTTLING_SAMPLE_S / 2
-                if not is_throttled or self.link.client is None:
+                had_time = time.time() - exec_.record.start_time_s >= limits.SUPERVISOR_TIMEOUT_S
+                was_reachable = self.link.client is not None and not exec_.record.held_up
+                if not (is_throttled and had_time and was_reachable):
                     raise
                 text = f"{_SILENT}, because the programs have used up its CPU time"
                 raise SandboxGoneError(text, metadata=BY_SANDBOX) from None
+            if exec_.not_received:  # it is too late to send it again
+                raise
 
     def keeping_output(self, start: sandbox_pb2.ExecStart) -> AbstractContextManager[None]:
         """Keep the output of a request during a block. A request without an id gets one.
