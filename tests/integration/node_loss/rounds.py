@@ -1,11 +1,13 @@
 """Rounds in which one fault interrupts a call of each model, and the front ends for them."""
 
+import asyncio
 import contextlib
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from prism_agent.gate.ledger import AGE_MARGIN_MS
 from tests.integration.node_loss import front_ends
 from tests.integration.node_loss.model import Model
 from tests.rigs.node_loss import Lab
@@ -34,6 +36,7 @@ async def begin_models(fronts: Sequence[front_ends.Shell]) -> dict[str, Model]:
 
 
 async def run_round(lab: Lab, fault: str, models: dict[str, Model], plan: Iterator[tuple]) -> None:
+    errors = sum(it.errors for it in models.values())
     cases = [(key, model, *next(plan)) for key, model in models.items()]
     calls = {key: (point, call(model)) for key, model, call, point in cases}
     results = await lab.interrupt(fault, calls)
@@ -46,6 +49,9 @@ async def run_round(lab: Lab, fault: str, models: dict[str, Model], plan: Iterat
             client = type(model.front).__name__
             failure.add_note(f"{fault} at '{point}' of {call.__name__} through {client} in {key}")
             raise
+    if sum(it.errors for it in models.values()) > errors:
+        # If a call without an epoch begins this soon after a report, its retry gets that one again.
+        await asyncio.sleep(AGE_MARGIN_MS / 1000)
 
 
 @contextlib.contextmanager

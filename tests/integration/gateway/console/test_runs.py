@@ -158,7 +158,6 @@ def test_a_job_is_a_run_and_a_trial_is_one_row(page: Page, served: Gateway) -> N
         click(page, "1 Disturbed", "link")
         expect_episodes(page, "last")
         expect(row(page, "last")).to_contain_text("codex")
-        expect(page.locator("[aria-busy=true]")).to_have_count(0)  # what is loading is pale
         check_accessible(page)
         click(page, "repeated: 2 attempts", "link")
         expect_episodes(page, "db", "last", "first")
