@@ -97,3 +97,4 @@ def test_prismd_and_node_groups_give_their_nodes_a_zone(tmp_path: Path) -> None:
         finally:
             cluster.run("node-group update cpu --min 0 --max 0")
             wait_for("it stops", lambda: not control.call("GetNodeGroup", name="cpu").instances)
+            control.stop()  # its agent would outlive a kill
