@@ -51,7 +51,7 @@ async def run_round(lab: Lab, fault: str, models: dict[str, Model], plan: Iterat
             raise
     if sum(it.errors for it in models.values()) > errors:
         # If a call without an epoch begins this soon after a report, its retry gets that one again.
-        await asyncio.sleep(AGE_MARGIN_MS / 1000)
+        await asyncio.sleep(AGE_MARGIN_MS / 1000)  # the margin of the contract
 
 
 @contextlib.contextmanager
