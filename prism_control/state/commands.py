@@ -46,7 +46,7 @@ from prism_control.state.usage import RecordUsage
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 
 #: Version of the commands that this release can apply.
-VERSION: Final = 1
+VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
