@@ -82,7 +82,7 @@ bench-quick: install-dev ## Compare the headline figures with the baseline, as r
 	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
 
 ##@ What CI runs besides `make test`, and all tests together
-.PHONY: lint test-unit test-rootless newcomer prepare test-full test-all test-short coverage durations test-status
+.PHONY: lint test-unit test-rootless newcomer compatibility prepare test-full test-all test-short coverage durations test-status
 
 # mypy reports errors only for the packages that are named, and not for those that they import.
 MYPY_FOR_SDK = $(BIN)/mypy --python-version 3.10 --no-warn-return-any --no-warn-unused-ignores
@@ -110,6 +110,9 @@ test-rootless: ## Run the quick tests that show something else without root. Run
 
 newcomer: ## Follow the README as a new ordinary user in a copy of this tree, and run test-rootless there (as root).
 	.ci/newcomer
+
+compatibility: install-dev ## Check that the data and the programs of earlier releases still work, as root. Optional: TESTS=FILE.
+	$(PYTEST) $(or $(TESTS),tests/compatibility)
 
 prepare: install-dev ## Download the images and packages that the slow tests use.
 	@$(BIN)/python -m tests.prepare

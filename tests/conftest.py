@@ -30,6 +30,8 @@ pytest_plugins = ["tests.workers", "tests.needs"]
 
 #: These need programs that `make test-full` does not install. They run if they are named.
 collect_ignore = ["providers", "kubernetes", "clouds", "downloads", "release", "site"]
+#: `make compatibility` runs these.
+collect_ignore += ["compatibility"]
 
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 

@@ -1,0 +1,1 @@
+"""Tests that old data and old programs keep working: `make compatibility`."""
