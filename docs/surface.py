@@ -38,9 +38,7 @@ _INTEGRATIONS: Final = (
     "smolagents.PrismExecutor",
     "swe_rex.PrismDeployment",
 )
-#: The name of experimental attributes in the SDK. Experimental flags say so in their help.
-_EXPERIMENTAL_ATTRIBUTE: Final = "devices"
-#: Matches the names that only Prism's own programs use. docs/stability.md lists them for users.
+#: Matches the names that only Prism's own programs use. docs/architecture.md lists them.
 _INTERNAL: Final = re.compile(
     "|".join(
         (
@@ -50,10 +48,7 @@ _INTERNAL: Final = re.compile(
             r"sdk CopyResult\.add",
             r"sdk PrismError\.metadata$",
             r"sdk Submission\.(history_s|owners|settings|snapshot_id|times)$",
-            r"rest \w+ \S+(:prepareImport|:crash|/logins:\w+|/loginProvider) ",
-            r"prismctl (bench|node crash) ",
-            r"prism-agent (--runtime=fake|--probe|reads PRISM_PROBE)$",
-            r"prism-gateway (--wait-for-token|reads PRISM_WAIT_FOR_TOKEN)$",
+            r"rest \w+ \S+(:prepareImport|/logins:\w+|/loginProvider) ",
             r"prism\S+ reads PRISM_VERSION$",  # --version is not a setting
         )
     )
@@ -84,11 +79,7 @@ def current() -> set[str]:
 
 
 def _stable_options(parameters: list[click.Parameter]) -> Iterator[click.Option]:
-    for option in parameters:
-        if not isinstance(option, click.Option) or option.hidden:
-            continue
-        if not (option.help or "").startswith("Experimental."):
-            yield option
+    return (each for each in parameters if isinstance(each, click.Option) and not each.hidden)
 
 
 def describe_command(command: str, parameters: list[click.Parameter]) -> Iterator[str]:
@@ -144,15 +135,16 @@ def _helm_values(prefix: str, values: dict[str, Any]) -> Iterator[str]:
 
 
 def _reasons() -> Iterator[str]:
-    """Yield the reasons in the table of docs/stability.md, with what they tell a caller."""
+    """Yield the reasons in the table of docs/sdk.md, with what they tell a caller."""
     known = CLUSTER_FAULTS.union(*(text.split() for text in REASONS.values()))
     used = _strings("prism_*")
-    page = (DOCS / "stability.md").read_text(encoding="utf-8")
-    for reason in re.findall(r"^\| `([A-Z_]+)` \|", page, re.M):
+    page = (DOCS / "sdk.md").read_text(encoding="utf-8")
+    section = page.partition("### Reasons for programs")[2].partition("\n#")[0]
+    for reason in re.findall(r"^\| `([A-Z_]+)` \|", section, re.M):
         if reason not in known:
-            raise ValueError(f"docs/stability.md names {reason}, but origins.py does not")
+            raise ValueError(f"docs/sdk.md names {reason}, but origins.py does not")
         if reason not in used:
-            raise ValueError(f"docs/stability.md names {reason}, but no code uses it")
+            raise ValueError(f"docs/sdk.md names {reason}, but no code uses it")
         retry = PrismError("", reason=reason).retry
         yield f"reason {reason} has the origin {origin_of(reason)} and the retry {retry}"
 
@@ -184,7 +176,7 @@ def describe_class(class_: griffe.Class) -> Iterator[str]:
     for name, member in class_.all_members.items():
         if member.inherited and any(name in base.all_members for base in exported_bases):
             continue
-        if member.is_private or member.is_class_private or name == _EXPERIMENTAL_ATTRIBUTE:
+        if member.is_private or member.is_class_private:
             continue
         if name in ("__getattr__", "__init_subclass__", "__post_init__", "__repr__", "__slots__"):
             continue

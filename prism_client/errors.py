@@ -6,7 +6,7 @@ from prism_contract.errors import PrismError
 class ClientError(PrismError):
     """An error that the client detects itself; no server reported it.
 
-    The attribute `reason` identifies the error. docs/stability.md lists the stable reasons.
+    The attribute `reason` identifies the error. docs/sdk.md lists the stable reasons.
     """
 
     reason = "FAILED"

@@ -30,8 +30,17 @@ def test_each_stable_name_is_listed(current: set[str]) -> None:
 
 
 def test_internal_names_are_not_promised(current: set[str]) -> None:
-    internal = re.compile("helper|buffered|listed_argv|from_proto|prepareImport|=fake")
+    internal = re.compile("helper|buffered|listed_argv|from_proto|prepareImport")
     assert not [name for name in current if internal.search(name)]
+
+
+def test_each_command_and_flag_of_the_manual_is_promised(current: set[str]) -> None:
+    commands = re.findall(r"^## `(prismctl .*)`$", generate.cli_page(), re.M)
+    assert "prismctl node crash" in commands
+    promised = {name.partition(" requires ")[0] for name in current}
+    assert set(commands) <= promised
+    flags = re.findall(r"^\| `(--[\w-]+)`", generate.configuration_page(), re.M)
+    assert set(flags) <= {name.split()[-1] for name in current}
 
 
 def _describe(arguments: str) -> set[str]:
