@@ -29,15 +29,15 @@ LIBRARIES = {
     "prism_agent/runtime/vm/preload/libprism-memory.so": ("prism_agent/runtime/vm/preload", "-lc"),
 }
 _FLAGS = ("-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O2")
-#: The packages of the wheel that has only prismctl. `prismctl cert` needs the second one.
-_CLI_PACKAGES = ["prism_cli", "prism_daemon_base"]
+#: What the wheel for all systems leaves out. `prismctl cert` needs prism_daemon_base.
+_DAEMON_PACKAGES = ("prism_control", "prism_agent", "prism_gateway")
 
 
 class CustomBuildHook(BuildHookInterface[Any]):
     """Runs for wheels and for `pip install -e .`.
 
     On Linux, the wheel is specific to one platform. On other systems, and with
-    PRISM_WHEEL=prismctl, it has only prismctl, and fits all systems.
+    PRISM_WHEEL=prismctl, it has only prismctl and the SDK, and fits all systems.
     """
 
     PLUGIN_NAME = "custom"
@@ -47,7 +47,8 @@ class CustomBuildHook(BuildHookInterface[Any]):
         if self.target_name != "wheel":
             return
         if sys.platform != "linux" or os.environ.get("PRISM_WHEEL") == "prismctl":
-            self.build_config.target_config["packages"] = _CLI_PACKAGES
+            config = self.build_config.target_config
+            config["packages"] = [it for it in config["packages"] if it not in _DAEMON_PACKAGES]
             for name in set(self.metadata.core.scripts) - {"prismctl"}:
                 del self.metadata.core.scripts[name]
             return

@@ -5,7 +5,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-#: Folders of the repository, with the names of their packages. Only this distribution has them.
+#: Folders of the repository, with the names of their packages.
 PACKAGES = {
     "prism_client": "prism_client",
     "prism_contract": "prism_contract",

@@ -241,8 +241,7 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
   echo "install: installing Python packages (one or two minutes the first time)"
   extra=""
   [ "$level" = run ] || extra="[$level]"
-  as_owner .venv/bin/python -m pip install -q --disable-pip-version-check -c constraints.txt \
-    -e ./prism_client -e ".$extra"
+  as_owner .venv/bin/python -m pip install -q --disable-pip-version-check -c constraints.txt -e ".$extra"
   if [ "$level" != run ]; then
     extract docker-registry docker-registry
   fi

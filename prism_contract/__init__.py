@@ -2,7 +2,7 @@
 
 import os
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 # gRPC reads this variable when it is imported, which happens later. Otherwise gRPC writes lines to
 # standard error for every client that connects without TLS or with a certificate of another CA.

@@ -39,7 +39,7 @@ esac
 echo "package: building Prism $version for $architecture"
 # Without isolation, so that pip does not download the build tool again.
 "$python" -m pip wheel -q --disable-pip-version-check --no-build-isolation --no-deps \
-  -w "$scratch/wheels" ./prism_client .
+  -w "$scratch/wheels" .
 
 set --
 # Wheels for any C library up to that of Debian 12.
@@ -56,7 +56,7 @@ for each in $versions; do
   "$python" -m pip install -q --disable-pip-version-check --no-compile --no-warn-conflicts \
     --target "$site" --python-version "$each" --only-binary :all: "$@" \
     ${packages:+--no-deps -r "$packages"} -c constraints.txt \
-    "${daemons}[s3,traces${EXTRAS:+,$EXTRAS}]" "$scratch"/wheels/prism_sandboxes_client-*.whl
+    "${daemons}[s3,traces${EXTRAS:+,$EXTRAS}]"
   rm -rf "$site/bin"
   if [ -z "$packages" ]; then
     packages=$scratch/packages

@@ -17,6 +17,7 @@ from packaging.utils import canonicalize_name
 from prism_contract import __version__
 
 ROOT = Path(__file__).parents[2]
+NAME = "prism-sandboxes"
 Component = dict[str, Any]
 
 
@@ -29,6 +30,9 @@ def _component(kind: str, name: str, version: str, licence: str | None) -> Compo
 def python_packages(package: Path) -> Iterator[Component]:
     folders = [str(each) for each in package.glob("opt/prism/lib/python*/site-packages")]
     for each in distributions(path=folders):
+        # Prism is the subject of the SBOM. A package URL would send scanners to PyPI for it.
+        if each.name == NAME:
+            continue
         licence = each.metadata.get("License-Expression")
         component = _component("pypi", canonicalize_name(each.name), each.version, licence)
         if not licence and (names := _licence_names(each.metadata)):
@@ -72,7 +76,7 @@ def c_library() -> Component:
 def describe(package: Path) -> dict[str, Any]:
     found = (*python_packages(package), *console_packages(), c_library())
     by_url = {each["purl"]: each for each in found}
-    prism = {"type": "application", "name": "prism-sandboxes", "version": __version__}
+    prism = {"type": "application", "name": NAME, "version": __version__}
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",

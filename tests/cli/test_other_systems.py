@@ -122,7 +122,7 @@ def test_a_drive_is_no_sandbox_on_windows(monkeypatch: pytest.MonkeyPatch) -> No
     assert parse_location("web:/data") == Location("web", "/data")
 
 
-def test_the_wheel_for_all_systems_has_only_prismctl(tmp_path: Path) -> None:
+def test_the_wheel_for_all_systems_has_only_prismctl_and_the_sdk(tmp_path: Path) -> None:
     build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path)
     variables = os.environ | {"PRISM_WHEEL": "prismctl", "CC": "false"}
     run_program(*build, cwd=ROOT, env=variables)
@@ -131,5 +131,6 @@ def test_the_wheel_for_all_systems_has_only_prismctl(tmp_path: Path) -> None:
         *packages, metadata = sorted({name.partition("/")[0] for name in wheel.namelist()})
         scripts = configparser.ConfigParser()
         scripts.read_string(wheel.read(f"{metadata}/entry_points.txt").decode())
-    assert packages == ["prism_cli", "prism_daemon_base"]
+    sdk = {"prism", "prism_client", "prism_contract", "prism_formats"}
+    assert set(packages) == {"prism_cli", "prism_daemon_base", *sdk}
     assert list(scripts["console_scripts"]) == ["prismctl"]

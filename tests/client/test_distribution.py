@@ -7,15 +7,13 @@ import subprocess
 import sys
 import tomllib
 import venv
-from importlib.util import find_spec
 from pathlib import Path
 
 import grimp
 import pytest
+from hatchling.builders.wheel import WheelBuilder
 from packaging.requirements import Requirement
 
-from prism_contract import __version__
-from tests import needs
 from tests.rigs.programs import run_program
 
 ROOT = Path(__file__).parents[2]
@@ -79,7 +77,6 @@ def copy_dependencies(requirements: list[str], target: Path) -> None:
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the interpreter of an environment that has only the SDK and its dependencies."""
-    needs.Need("hatchling", lambda: find_spec("hatchling"), "make test-full").check()
     root = tmp_path_factory.mktemp("sdk")
     build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root)
     run(*build, cwd=ROOT / "prism_client")
@@ -125,17 +122,27 @@ def test_timeouts_are_caught_with_python_3_10() -> None:
     assert not found
 
 
-def test_servers_and_sdk_can_be_installed_together(python: Path) -> None:
+def test_the_whole_of_prism_has_the_same_files_as_the_sdk(python: Path) -> None:
+    """So both distributions can be in one environment."""
     [packages] = python.parents[1].glob("lib/python*/site-packages")
-    servers = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    of_servers = set(servers["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
-    of_sdk = {path.name for path in packages.glob("prism*") if "-" not in path.name}
-    assert not of_servers & of_sdk
+    [sdk] = importlib.metadata.distributions(name=NAME, path=[str(packages)])
+    of_sdk = {str(it) for it in sdk.files or () if it.suffix != ".pyc" and "-" not in it.parts[0]}
+    folders = {it.partition("/")[0] for it in of_sdk}
+    whole = {it.distribution_path for it in WheelBuilder(str(ROOT)).recurse_included_files()}
+    assert {it for it in whole if it.partition("/")[0] in folders} == of_sdk
     everything = {path.parent.name for path in ROOT.glob("prism_*/__init__.py")} | {"prism"}
-    assert of_servers | of_sdk == everything
-    assert f"{NAME}=={__version__}" in servers["project"]["dependencies"]
-    typed = {path.parent.name for path in packages.glob("prism*/py.typed")}
-    assert typed == of_sdk
+    assert {it.partition("/")[0] for it in whole} == everything
+    assert {f"{it}/py.typed" for it in folders} <= of_sdk
+
+
+def test_the_whole_of_prism_has_the_extras_and_entry_points_of_the_sdk() -> None:
+    whole = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    sdk = tomllib.loads((ROOT / "prism_client/pyproject.toml").read_text())["project"]
+    assert whole["entry-points"] == sdk["entry-points"]
+    for extra, requirements in sdk["optional-dependencies"].items():
+        assert whole["optional-dependencies"][extra] == requirements
+    required = {Requirement(it).name for it in whole["dependencies"]}
+    assert required >= DISTRIBUTIONS - {NAME}
 
 
 def test_dir_lists_the_names_that_are_not_imported_yet() -> None:

@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -23,8 +22,7 @@ def test_all_files_have_the_same_version() -> None:
     chart = yaml.safe_load((ROOT / "deploy/helm/prism/Chart.yaml").read_text())
     assert chart["version"] == __version__
     assert chart["appVersion"] == __version__
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert f"prism-sandboxes-client=={__version__}" in project["dependencies"]
+    assert f"\n## {__version__} (" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_the_notes_are_the_section_of_this_version() -> None:
@@ -41,6 +39,9 @@ def test_the_sbom_lists_once_what_is_shipped_and_no_build_tools(tmp_path: Path) 
         folder = tmp_path / f"opt/prism/lib/python{python}/site-packages/a_b-1.0.dist-info"
         folder.mkdir(parents=True)
         (folder / "METADATA").write_text("Name: A_b\nVersion: 1.0\n")
+        own = folder.with_name("prism_sandboxes-1.0.dist-info")
+        own.mkdir()
+        (own / "METADATA").write_text("Name: prism-sandboxes\nVersion: 1.0\n")
     urls = [each["purl"] for each in sbom.describe(tmp_path)["components"]]
     assert [url for url in urls if url.startswith("pkg:pypi/")] == ["pkg:pypi/a-b@1.0"]
     names = {url.partition("@")[0].rpartition("/")[2] for url in urls}

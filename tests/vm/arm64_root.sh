@@ -41,7 +41,7 @@ wheels=$(mktemp -d)
 trap 'rm -rf "$wheels"' EXIT
 pip() { .venv/bin/python -m pip -q --disable-pip-version-check "$@"; }
 CC="aarch64-linux-gnu-gcc -idirafter $root/usr/include -L$root/usr/lib/aarch64-linux-gnu" \
-  pip wheel --no-deps --no-build-isolation -w "$wheels" "$copy" "$copy/prism_client"
+  pip wheel --no-deps --no-build-isolation -w "$wheels" "$copy"
 
 # The wheels of all dependencies must exist for ARM64, since that machine may have no compiler.
 python=$(readlink "$root/usr/bin/python3")
