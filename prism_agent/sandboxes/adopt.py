@@ -12,6 +12,7 @@ from prism_agent import limits
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.saved_machine import find_saved
 from prism_agent.data.images.image import ImageConfig
+from prism_agent.guest.supervisor.client import UnsupportedSupervisorError
 from prism_agent.reconciler.model import UP, Phase
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes import usage
@@ -102,6 +103,8 @@ class AdoptHandler:
             except OSError as error:
                 # This agent lacks descriptors, memory or disk space. `SandboxMonitor` tries again.
                 log_warning("cannot connect to a sandbox yet", record, error)
+            except UnsupportedSupervisorError:
+                pass  # `SandboxMonitor` stops it, as it does with a frozen one after its thaw
             except SandboxGoneError:
                 handle.running.guest.close()
                 handle.running = None

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from prism_agent import limits
+from prism_agent.guest.supervisor.client import UnsupportedSupervisorError
 from prism_agent.reconciler.model import LEASE_EXPIRED, Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes import usage
@@ -94,7 +95,11 @@ class SandboxMonitor:
     async def _reconnect(self, handle: SandboxHandle, running: RunningSandbox) -> None:
         try:
             await handle.execs.connect(running, None)
-        except (OSError, SandboxGoneError):
+        except (OSError, SandboxGoneError) as error:
+            # A guest that changes its version later must not get a fault of the cluster for that.
+            is_unsupported = isinstance(error, UnsupportedSupervisorError)
+            if is_unsupported and not handle.execs.link.has_connected:
+                await kill_immediately(handle, "PROCESS_LOST", str(error))
             # Most likely the sandbox is ending. If not, the caller tries again.
             await asyncio.sleep(limits.RECONNECT_S)
 

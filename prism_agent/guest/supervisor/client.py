@@ -20,6 +20,12 @@ logger = logging.getLogger(__name__)
 
 #: The errors of an agent that lacks descriptors or memory. They say nothing about a sandbox.
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+#: The versions of the protocol that this agent speaks, for messages.
+_SUPPORTED: Final = " or ".join(map(str, range(protocol.VERSION_MIN, protocol.VERSION + 1)))
+
+
+class UnsupportedSupervisorError(SandboxGoneError):
+    """The supervisor shares no version of the protocol with this agent. Its sandbox must stop."""
 
 
 async def _connect(connection: socket.socket, address: str) -> None:
@@ -85,7 +91,8 @@ class SupervisorClient:
                 HELLO.
 
         Raises:
-            SandboxGoneError: The supervisor does not answer, or shares no version with this agent.
+            SandboxGoneError: The supervisor does not answer.
+            UnsupportedSupervisorError: It shares no version with this agent.
             OSError: This agent lacks descriptors or memory.
         """
         loop = asyncio.get_running_loop()
@@ -123,11 +130,12 @@ class SupervisorClient:
         if not protocol.VERSION_MIN <= hello.a <= protocol.VERSION:
             self.close()
             text = (
-                f"the sandbox's supervisor needs protocol version {hello.a}, and this node has "
-                f"{protocol.VERSION_MIN} to {protocol.VERSION}"
+                "the sandbox was started by a release of Prism that this node does not support "
+                f"(protocol version {hello.a}, not {_SUPPORTED}); "
+                "its files are kept"
             )
             logger.warning("cannot talk to a supervisor", extra={"path": str(path), "error": text})
-            raise SandboxGoneError(text)
+            raise UnsupportedSupervisorError(text)
         self.version = hello.a
         return hello
 

@@ -20,6 +20,8 @@ class SupervisorLink:
     def __init__(self) -> None:
         #: Set once the supervisor has reported its execs and the manager has processed them.
         self.client: SupervisorClient | None = None
+        #: Whether a supervisor of this sandbox has ever answered this agent process.
+        self.has_connected = False
         #: The new client while it connects. It can send requests, but must not start execs.
         self._pending: SupervisorClient | None = None
         #: Set when the connection breaks, or when the supervisor may not answer any more. The
@@ -49,6 +51,7 @@ class SupervisorLink:
         """Allow this client to start execs."""
         self.client = client
         self._pending = None
+        self.has_connected = True
         self.disconnected.clear()
 
     def mark_disconnected(self) -> None:

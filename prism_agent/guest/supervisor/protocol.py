@@ -27,8 +27,6 @@ MESSAGE_BYTES: Final = wire.MESSAGE.size
 RECORD_BYTES: Final = wire.RECORD_HEADER.size
 HEADER_BYTES: Final = wire.RING_HEADER.size
 
-#: The first version of the protocol that has `Forward.LISTEN`.
-_LISTEN_SINCE: Final = 4
 _PORTS: Final = struct.Struct(f"={wire.PORTS_MAX}H")
 #: Matches the length and stream fields of a record. It is a lookahead, because false matches can
 #: overlap true ones.
@@ -61,12 +59,10 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def version(self) -> int:
-        """The first version of the protocol that has this request, with all its flags."""
-        versions = [wire.REQUEST_SINCE.get(self.kind, 1)]
+        """The oldest supported version that has this request, with all its flags."""
+        versions = [wire.REQUEST_SINCE.get(self.kind, wire.VERSION_MIN)]
         if self.kind == Request.EXEC:
             versions += (since for flag, since in wire.EXEC_FLAG_SINCE.items() if self.b & flag)
-        elif self.kind == Request.FORWARD and self.a >= wire.Forward.LISTEN:
-            versions.append(_LISTEN_SINCE)
         return max(versions)
 
 

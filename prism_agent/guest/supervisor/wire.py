@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 MAGIC: Final = 827151184
 VERSION: Final = 6
-VERSION_MIN: Final = 1
+VERSION_MIN: Final = 5
 EXECS_MAX: Final = 640
 SPEC_BYTES_MAX: Final = 4194304
 SPEC_STRINGS_MAX: Final = 262144
@@ -170,4 +170,4 @@ RECORD_HEADER: Final = Struct("=IIQQ")
 FRAME_HEADER: Final = Struct("=I")
 #: The version that added a request or a flag, if that is not the first one.
 REQUEST_SINCE: Final[dict[int, int]] = {}
-EXEC_FLAG_SINCE: Final[dict[int, int]] = {64: 3, 4096: 5, 8192: 6}
+EXEC_FLAG_SINCE: Final[dict[int, int]] = {8192: 6}

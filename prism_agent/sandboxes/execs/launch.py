@@ -53,7 +53,7 @@ def launch(
     record = exec_.record
     spec = _encode_spec(exec_, start, context)
     flags = _flags(record, start)
-    if start.inline_result and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
+    if start.inline_result:
         flags |= protocol.EXEC_QUIET
     if client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_KEEP_WINDOW]:
         flags |= protocol.EXEC_KEEP_WINDOW

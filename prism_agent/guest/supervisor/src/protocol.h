@@ -23,10 +23,10 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. 5: EXEC_LIST. 6: EXEC_KEEP_WINDOW. */
 #define PRISM_VERSION 6
-/* The oldest version that this release speaks. To raise it stops the sandboxes that are older. */
-#define PRISM_VERSION_MIN 1
+/* The oldest version that this release speaks. Data of format 1 has it, in running sandboxes and in
+ * saved machines. An agent stops a sandbox whose version it does not speak, and keeps its files. */
+#define PRISM_VERSION_MIN 5
 
 /* Size of the exec table: running execs, and ended ones that the agent has not yet forgotten. */
 #define EXECS_MAX 640
@@ -60,7 +60,7 @@
 /* Requests of the agent. After each name: the fields of `struct message` that it uses, in the order
  * exec, a, b; a dash is an unused field. */
 enum request_kind {
-    /* -, PRISM_VERSION of the agent (0 means 1). Answered by HELLO, and by an UPDATE for each exec
+    /* -, PRISM_VERSION of the agent. Answered by HELLO, and by an UPDATE for each exec
      * in the table. */
     REQUEST_HELLO = 1,
     /* Exec number, timeout in nanoseconds (0: none), flags. Start an exec. Descriptors: spec, ring
@@ -113,16 +113,15 @@ enum exec_flag {
     /* Begin in / if the working directory is missing: the client did not ask for it. */
     EXEC_ANY_DIRECTORY = 32,
     /* Report the exec only when it has ended, or after some milliseconds. Its last UPDATE can be a
-     * REMOVED. So a short exec needs one message in each direction. Since version 3. */
+     * REMOVED. So a short exec needs one message in each direction. */
     EXEC_QUIET = 64,
     /* Execute no program, but write a line for each process: its pid, parent and session, and its
      * arguments in hexadecimal. A line "object NAME", also in hexadecimal, names a new file in /dev
      * or a kind of System V IPC. Exit status 0 means that the list is complete. With an argument,
-     * write the first names in that directory instead, each with a NUL. Since version 5. */
+     * write the first names in that directory instead, each with a NUL. */
     EXEC_LIST = 4096,
     /* The window also holds back background processes after the exec has ended, so that they do not
-     * overwrite its unread output. WINDOW_OVERWRITE then ends that for good, and so does the HELLO of
-     * an older agent. Since version 6. */
+     * overwrite its unread output. WINDOW_OVERWRITE then ends that for good. Since version 6. */
     EXEC_KEEP_WINDOW = 8192,
 };
 /* Where the flags hold the size of a terminal, in 16 bits each. */
@@ -131,9 +130,9 @@ enum exec_flag {
 
 /* Added to the port of a forward. See forward.h. */
 enum forward_mode {
-    /* Listen on the port. Since version 4. */
+    /* Listen on the port. */
     FORWARD_LISTEN = 131072,
-    /* Wait for the next connection to that port. Since version 4. */
+    /* Wait for the next connection to that port. */
     FORWARD_ACCEPT = 262144,
 };
 

@@ -17,18 +17,6 @@
 #include "start.h"
 #include "vm/init.h"
 
-/* The first version whose agents know that they must lift the window of an exec that has ended. */
-#define KEEP_WINDOW_SINCE 6
-
-static void stop_keeping_window(struct exec *exec)
-{
-    exec->keeps_window = false;
-    if (exec->header.state == STATE_DRAINED) {
-        exec->window = WINDOW_OVERWRITE;
-        resume_output(exec);
-    }
-}
-
 static void answer_hello(int64_t agent_version)
 {
     int64_t version = agent_version < PRISM_VERSION ? agent_version : PRISM_VERSION;
@@ -36,8 +24,6 @@ static void answer_hello(int64_t agent_version)
     for (int i = 0; i < EXECS_MAX; i++) {
         execs[i].update_due = execs[i].used;
         count += execs[i].used;
-        if (execs[i].used && execs[i].keeps_window && version < KEEP_WINDOW_SINCE)
-            stop_keeping_window(&execs[i]);
     }
     send_event(EVENT_HELLO, 0, version < PRISM_VERSION_MIN ? PRISM_VERSION_MIN : version, count, -1);
 }

@@ -5,11 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
+from prism.agent.v1 import agent_pb2
 
 from deploy.generate_supervisor_protocol import generate
 from prism_agent.guest.supervisor import protocol
 from tests.rigs.agent.process import MAIN, ROOT, AgentProcess, ExecCall, Result, running
-from tests.rigs.agent.steps import READY, failure
+from tests.rigs.agent.steps import READY, STOPPED, failure, pause
 from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.rigs.programs import run_program
 
@@ -122,3 +123,29 @@ async def test_commands_go_on_when_the_agent_is_upgraded_and_rolled_back(
             assert result.stdout == b"started\nupgraded\nrolled back\n" + numbers
             assert result.code == 9
             assert await agent.sh(sandbox, "echo fine") == "fine"
+
+
+async def test_a_sandbox_with_an_unsupported_supervisor_stops_and_keeps_its_files(
+    runtime: str, next_agent: str, control_plane: FakeControlPlane, tmp_path: Path
+) -> None:
+    agent = AgentProcess(
+        tmp_path / "data", control_plane.address, f"--runtime={runtime}", prefix=("env",)
+    )
+    sandboxes = ("sb-running", "sb-paused")
+    async with running(agent):
+        for sandbox in sandboxes:
+            await control_plane.create(sandbox)
+            await agent.sh(sandbox, "echo kept > file")
+        await pause(control_plane, "sb-paused")
+
+        await agent.kill()
+        agent.program = next_agent.replace(MAIN, f"protocol.VERSION_MIN = {_NEXT}\n{MAIN}")
+        await agent.start()
+        await control_plane.wait_for_registrations(2)
+        control_plane.set_desired("sb-paused", agent_pb2.DESIRED_STATE_RUNNING)
+        for sandbox in sandboxes:
+            report = await control_plane.wait_for(sandbox, STOPPED)
+            assert report.reason == "PROCESS_LOST"
+            assert "a release of Prism that this node does not support" in report.message
+            await control_plane.start_again(sandbox)
+            assert await agent.sh(sandbox, "cat file") == "kept"

@@ -265,11 +265,8 @@ async def test_program_gets_the_groups_of_both_its_user_and_its_request(
     assert output_of(ring).decode().strip() == groups
 
 
-@pytest.mark.parametrize(
-    "release", [Message(Request.WINDOW, 1, protocol.OVERWRITE), Message(Request.HELLO, 0, 5)]
-)
 async def test_background_output_does_not_overwrite_unread_output_of_an_ended_exec(
-    tmp_path: Path, supervised: Supervised, release: Message
+    tmp_path: Path, supervised: Supervised
 ) -> None:
     os.mkfifo(fifo := tmp_path / "go")
     script = f"echo own; (cat {fifo}; head -c {2 * RING_BYTES} /dev/zero) &"
@@ -279,5 +276,5 @@ async def test_background_output_does_not_overwrite_unread_output_of_an_ended_ex
     await until(lambda: ring.header().head >= RING_BYTES - protocol.RECORD_BYTES)
     await supervised.run(2, ["true"])
     assert output_of(ring).startswith(b"own\n")
-    supervised.client.send(release)
+    supervised.client.send(Message(Request.WINDOW, 1, protocol.OVERWRITE))
     await until(lambda: ring.header().sequence == 4 + 2 * RING_BYTES)

@@ -10,9 +10,8 @@ import pytest
 
 from deploy.generate_supervisor_protocol import SUPERVISOR, Header, parse, render
 from prism_agent.guest.supervisor import protocol
-from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.client import SupervisorClient, UnsupportedSupervisorError
 from prism_agent.guest.supervisor.protocol import Event, Message, Reason, Request, State
-from prism_contract.errors import SandboxGoneError
 from tests.unit.agent.fakes import ring_header
 from tests.unit.agent.guest.supervisor.supervised import Supervised
 
@@ -55,7 +54,7 @@ def test_each_version_only_adds_and_marks_its_requests_and_flags() -> None:
     header = parse(_TEXT)
     asked = {*header.enums["request_kind"], *header.enums["exec_flag"]}
     since = {}
-    for old, new in itertools.pairwise(range(1, protocol.VERSION + 1)):
+    for old, new in itertools.pairwise(range(protocol.VERSION_MIN, protocol.VERSION + 1)):
         assert _frozen(old) <= _frozen(new)
         added = [line.partition(" = ")[0] for line in _frozen(new) - _frozen(old)]
         assert not [name for name in added if name.startswith(_CLOSED)]
@@ -79,7 +78,11 @@ def test_generator_refuses_what_python_would_read_differently(addition: str) -> 
 
 @pytest.mark.parametrize(
     ("of_agent", "agreed"),
-    [(0, 1), (1, 1), (protocol.VERSION,) * 2, (protocol.VERSION + 1, protocol.VERSION)],
+    [
+        (protocol.VERSION_MIN - 1, protocol.VERSION_MIN),
+        (protocol.VERSION, protocol.VERSION),
+        (protocol.VERSION + 1, protocol.VERSION),
+    ],
 )
 def test_supervisor_answers_with_the_lower_version(
     tmp_path: Path, program: Path, of_agent: int, agreed: int
@@ -98,7 +101,7 @@ def test_supervisor_answers_with_the_lower_version(
     assert asyncio.run(ask()) == Message(Event.HELLO, 0, agreed)
 
 
-@pytest.mark.parametrize("version", range(protocol.VERSION + 2))
+@pytest.mark.parametrize("version", range(protocol.VERSION_MIN - 1, protocol.VERSION + 2))
 async def test_agent_accepts_each_version_that_it_has(tmp_path: Path, version: int) -> None:
     client = SupervisorClient(lambda _: None, lambda: None)
     path = tmp_path / "control"
@@ -115,12 +118,12 @@ async def test_agent_accepts_each_version_that_it_has(tmp_path: Path, version: i
         listener = stack.enter_context(socket.socket(socket.AF_UNIX, kind))
         listener.bind(str(path))
         listener.listen(1)
-        if 1 <= version <= protocol.VERSION:
+        if protocol.VERSION_MIN <= version <= protocol.VERSION:
             await asyncio.gather(client.connect(path), answer(listener))
             assert client.version == version
             client.close()
         else:
-            with pytest.raises(SandboxGoneError, match=f"needs protocol version {version}"):
+            with pytest.raises(UnsupportedSupervisorError, match=f"protocol version {version}"):
                 await asyncio.gather(client.connect(path), answer(listener))
 
 
