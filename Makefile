@@ -271,7 +271,12 @@ bench: install-dev ## Measure temporary clusters, and update docs/benchmarks.md:
 	  $(if $(COUNT),--count $(COUNT),--record) $(if $(AGAINST),--against $(AGAINST)) $(ONLY)
 
 ##@ Packages and releases
-.PHONY: deb image release image-test package-test install-test upgrade-test
+.PHONY: wheels deb image release image-test package-test install-test upgrade-test
+
+wheels: install ## Build the wheels for this machine in dist/: all of Prism, only prismctl, and only the SDK.
+	$(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps -w dist . ./prism_client
+	PRISM_WHEEL=prismctl $(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps -w dist .
+	@ls dist/*.whl
 
 deb: install-dev ## Build a Debian package in dist/.
 	@PYTHON=python deploy/package/build.sh dist

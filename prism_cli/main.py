@@ -9,6 +9,8 @@ import sys
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
+from prism_daemon_base import installation
+
 #: Number of allocations between two runs of the garbage collector. Python's default is 700.
 _GC_THRESHOLD: Final = 100_000
 
@@ -19,6 +21,8 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     _prepare_streams()
+    if problem := installation.find_problem():
+        sys.exit(f"prismctl: {problem}")
     # Imports create many long-lived objects. Garbage collection during the imports costs 10 ms.
     gc.set_threshold(_GC_THRESHOLD)
     from prism_cli.app import app

@@ -21,7 +21,7 @@ from prism_contract.names import ZONE_LABEL, validate_labels
 from prism_contract.numerals import is_integer
 from prism_contract.rpc import tls
 from prism_contract.tokens import split_token
-from prism_daemon_base import log, process, tokens
+from prism_daemon_base import installation, log, process, tokens
 from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.exposure import check_private
 
@@ -285,6 +285,9 @@ def run(command: click.Command, argv: Sequence[str] | None = None) -> int:
         0: stopped normally. 1: could not start or continue. 2: a flag is wrong. 130: interrupted.
     """
     name = command.name or "prism"
+    if problem := installation.find_problem():
+        print(f"{name}: {problem}", file=sys.stderr)
+        return EXIT_FAILED
     process.raise_open_files_limit()
     process.forbid_core_files()
     try:

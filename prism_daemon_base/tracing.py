@@ -6,6 +6,7 @@ Each process adds spans to the trace of a request, and propagates the trace with
 
 import atexit
 import re
+import sys
 from collections import OrderedDict
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
@@ -51,7 +52,8 @@ def configure(endpoint: str, service: str) -> None:
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError:
         raise StartupError(
-            "--traces: OpenTelemetry is not installed: pip install 'prism-sandboxes[traces]'"
+            f"--traces: OpenTelemetry is not installed: pip --python {sys.executable} install "
+            "opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
         ) from None
     processor = BatchSpanProcessor(OTLPSpanExporter(f"{endpoint.rstrip('/')}/v1/traces"))
     atexit.register(processor.shutdown)

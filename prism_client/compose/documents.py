@@ -69,9 +69,7 @@ class Parser:
         try:
             import yaml
         except ImportError:
-            raise ComposeError(
-                "compose files need PyYAML: pip install 'prism-sandboxes-client[compose]'"
-            ) from None
+            raise ComposeError("compose files need PyYAML: pip install pyyaml") from None
 
         class Loader(yaml.BaseLoader):
             def resolve(self, kind: Any, value: Any, implicit: Any) -> str:

@@ -2,6 +2,7 @@
 
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, Literal, NamedTuple, Protocol, get_args
@@ -164,7 +165,7 @@ class _Bucket:
             from botocore.config import Config
         except ImportError:
             raise ClientError(
-                f"{url}: an import from S3 needs boto3: pip install 'prism-sandboxes-client[s3]'"
+                f"{url}: an import from S3 needs boto3: pip --python {sys.executable} install boto3"
             ) from None
         self._errors: Any = exceptions
         self._bucket, _, prefix = url.removeprefix(S3).partition("/")

@@ -16,8 +16,8 @@ def sdk_wheel() -> Path:
     return find("prism_sandboxes_client-*.whl")
 
 
-def linux_wheels() -> list[Path]:
-    return [sdk_wheel(), find(f"prism_sandboxes-*_{platform.machine()}.whl")]
+def linux_wheel() -> Path:
+    return find(f"prism_sandboxes-*_{platform.machine()}.whl")
 
 
 def package(architecture: str = "") -> Path:

@@ -28,7 +28,7 @@ def _in_container(suite: str, version: str, given: Path) -> None:
     """Run tests/package/first_use.sh. It has no network, so it gets all wheels that pip needs."""
     pip = (sys.executable, "-m", "pip", "download", "-q", "--only-binary=:all:")
     options = (f"--python-version={version}", f"--dest={given / 'wheels'}")
-    subprocess.run([*pip, *options, *files.linux_wheels()], check=True)
+    subprocess.run([*pip, *options, files.linux_wheel()], check=True)
     (systems := ROOT / "build/systems").mkdir(parents=True, exist_ok=True)
     variables = {
         "TEST": "first_use.sh",
@@ -84,10 +84,10 @@ def test_prismctl_needs_no_compiler_on_other_systems(
     system: str, python: str, tmp_path: Path
 ) -> None:
     # pip would choose the dependencies for Linux, also with --platform.
-    wheels = (files.sdk_wheel(), files.find("prism_sandboxes-*-any.whl"))
+    wheel = files.find("prism_sandboxes-*-any.whl")
     uv = (_UV, "pip", "install", "--dry-run", "--only-binary=:all:", f"--python={sys.executable}")
     options = (f"--python-platform={system}", f"--python-version={python}", f"--target={tmp_path}")
-    subprocess.run([*uv, *options, *wheels], check=True)
+    subprocess.run([*uv, *options, wheel], check=True)
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,9 @@ def release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """A virtual environment with the wheels or the Debian package of the release."""
     if request.param == "wheels":
         subprocess.run([sys.executable, "-m", "venv", made := tmp_path / "release"], check=True)
-        subprocess.run([made / "bin/pip", "install", "-q", *files.linux_wheels()], check=True)
+        # The Linux wheel of 0.1.0 does not contain the SDK.
+        wheels = (files.sdk_wheel(), files.linux_wheel())
+        subprocess.run([made / "bin/pip", "install", "-q", *wheels], check=True)
         return made
     # The package is only unpacked. `make install-test` installs it.
     subprocess.run(["dpkg-deb", "-x", files.package(), tmp_path / "package"], check=True)

@@ -4,6 +4,7 @@ import base64
 import contextlib
 import hashlib
 import re
+import sys
 import time
 import urllib.parse
 from collections.abc import Iterator
@@ -94,7 +95,7 @@ class Bucket:
             from urllib3.exceptions import HTTPError
         except ImportError:
             raise StartupError(
-                "--object-store needs boto3: pip install 'prism-sandboxes[s3]'"
+                f"--object-store needs boto3: pip --python {sys.executable} install boto3"
             ) from None
         self.name = location.name
         self._bucket, _, prefix = location.name.partition("/")

@@ -1,6 +1,6 @@
 """Prism as a sandbox for Inspect, the framework for evaluations of the UK AI Security Institute.
 
-With `pip install 'prism-sandboxes-client[inspect-ai]'`, Inspect finds this package by itself:
+With the SDK's extra `inspect-ai`, Inspect finds this package by itself:
 
     from inspect_ai import Task, eval
     from inspect_ai.dataset import Sample

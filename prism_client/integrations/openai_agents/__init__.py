@@ -1,4 +1,4 @@
-"""Sandboxes for the OpenAI Agents SDK: `pip install 'prism-sandboxes-client[openai-agents]'`.
+"""Sandboxes for the OpenAI Agents SDK. They need the SDK's extra `openai-agents`.
 
 Example:
     import asyncio
