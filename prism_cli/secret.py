@@ -45,7 +45,7 @@ def create(
         typer.Option(
             "--file",
             "-f",
-            help="Take the value from this file. Its last newline is removed only with --host.",
+            help="Take the value from this file. Only a secret for hosts loses its last newline.",
         ),
     ] = None,
     hosts: Annotated[
@@ -58,7 +58,7 @@ def create(
         ),
     ] = None,
     header: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--header",
             metavar="'NAME: TEXT'",
@@ -66,13 +66,21 @@ def create(
             "Without it, the secret replaces the placeholder in headers such as Authorization and "
             "X-Api-Key.",
         ),
-    ] = "",
+    ] = None,
     replace: Annotated[
         bool,
         typer.Option(
             "--replace",
-            help="Replace a secret with this name. Repeat its --host and --header: without --host, "
-            "programs can read the new value.",
+            help="Replace a secret with this name. It keeps its hosts and its header, unless you "
+            "give others. --header '' removes the header.",
+        ),
+    ] = False,
+    readable: Annotated[
+        bool,
+        typer.Option(
+            "--readable",
+            help="With --replace: remove the hosts and the header, so that programs can read the "
+            "new value.",
         ),
     ] = False,
 ) -> None:
@@ -87,7 +95,7 @@ def create(
     if hosts:
         value = value.removesuffix("\n").removesuffix("\r")
     request = secret_pb2.CreateSecretRequest(
-        name=name, value=value, replace=replace, hosts=hosts, header=header
+        name=name, value=value, replace=replace, hosts=hosts, header=header, readable=readable
     )
     stored = call(settings, lambda stubs: stubs.secrets.CreateSecret, request)
     write_change(settings.format, stored, stored.name)

@@ -14,6 +14,8 @@ _LABEL_PREFIX: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Names of users and groups as `useradd` accepts them, or numbers.
 _USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
 _ENV_KEY: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+#: The name of the default project for users. In the state its name is empty.
+DEFAULT_PROJECT: Final = "default"
 #: In a node selector, this key selects one node by its name or id.
 NODE_LABEL: Final = "prism/node"
 #: Node label: nodes with the same value run on one machine.

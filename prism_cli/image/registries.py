@@ -34,6 +34,7 @@ _PASSWORD_BYTES_MAX: Final = 64 * 1024
         "echo $TOKEN | prismctl image login ghcr.io --username me --password-stdin",
         "prismctl image login --file ~/.docker/config.json",
         "prismctl --project evals image login ghcr.io",
+        "prismctl image login ghcr.io --all-projects",
     ],
 )
 def login(
@@ -61,17 +62,22 @@ def login(
             "all.",
         ),
     ] = None,
+    all_projects: Annotated[
+        bool,
+        typer.Option(
+            "--all-projects",
+            help="Let all projects pull every image that these credentials give access to. Needs "
+            "the role operator. Only operators push images with them.",
+        ),
+    ] = False,
 ) -> None:
     """Store the credentials for a private registry.
 
     All nodes then pull images with them, also nodes that join later. They are not tested: try
     `prismctl image pull`.
 
-    In the project `default`, this needs the role operator: all projects can use the images that
-    these credentials give access to. Only operators push images with them.
-
-    In another project, this needs the role admin. The credentials are only for this project, which
-    pulls and pushes with them.
+    This needs the role admin. The credentials are only for this project, which pulls and pushes
+    with them.
     """
     if file is not None and (username or password_stdin):
         raise typer.BadParameter(
@@ -79,6 +85,7 @@ def login(
         )
     if file is None:
         request = _read_login(registry, username, password_stdin)
+        request.all_projects = all_projects
         response = call(settings, lambda stubs: stubs.registries.Login, request)
         write_change(settings.format, response, response.registry)
         return
@@ -87,6 +94,7 @@ def login(
     with Client(settings.client_config()) as client:
         try:
             for request in requests:
+                request.all_projects = all_projects
                 stored.append(client.call(lambda stubs: stubs.registries.Login, request))
         finally:  # after an error, the user must know which passwords the cluster has
             write_each(settings.format, stored, (each.registry for each in stored))
@@ -124,15 +132,18 @@ def logout(
             autocompletion=complete_registry,
         ),
     ] = "",
+    all_projects: Annotated[
+        bool,
+        typer.Option(
+            "--all-projects",
+            help="Remove the credentials that all projects use. Needs the role operator.",
+        ),
+    ] = False,
 ) -> None:
-    """Remove the credentials of the project for a registry. Images on the nodes stay there.
-
-    The credentials of the project `default` apply to all projects; only operators can remove them.
-    """
+    """Remove the credentials of the project for a registry. Images on the nodes stay there."""
     registry = parse_registry(registry, "REGISTRY")
-    call(
-        settings, lambda stubs: stubs.registries.Logout, image_pb2.LogoutRequest(registry=registry)
-    )
+    request = image_pb2.LogoutRequest(registry=registry, all_projects=all_projects)
+    call(settings, lambda stubs: stubs.registries.Logout, request)
     write_removed(settings.format, [registry])
 
 

@@ -129,7 +129,7 @@ def push(
     """Send an image from a node to a registry.
 
     The node uses the project's credentials from prismctl image login, which must allow pushing. For
-    operators, it also uses the credentials of the project `default`.
+    operators, it also uses the credentials for all projects.
     """
     with Client(settings.client_config()) as client, spinner(f"pushing {target or image}"):
         pushed = run(push_image(client.connection, image, target, node))

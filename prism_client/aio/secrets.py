@@ -36,8 +36,9 @@ class AsyncSecrets:
         value: str,
         *,
         hosts: Sequence[str] = (),
-        header: str = "",
+        header: str | None = None,
         replace: bool = False,
+        readable: bool = False,
     ) -> SecretInfo:
         """Store a secret.
 
@@ -48,6 +49,10 @@ class AsyncSecrets:
             header: Header in which the secret is sent to the hosts, such as "Authorization: Bearer
                 {}". By default, the secret replaces the placeholder that a program sends.
             replace: Replace the value of a secret with this name. New commands get the new value.
+                The secret keeps its hosts and its header, unless you give others. `header=""`
+                removes the header.
+            readable: With `replace`: remove the hosts and the header, so that programs can read
+                the new value.
 
         Raises:
             AlreadyExistsError: There is a secret with this name and another value.
@@ -59,6 +64,7 @@ class AsyncSecrets:
             hosts=hosts,
             header=header,
             replace=replace,
+            readable=readable,
         )
         stored = await self._connection.call(lambda stubs: stubs.secrets.CreateSecret, request)
         return SecretInfo.from_proto(stored)

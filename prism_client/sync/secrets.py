@@ -34,8 +34,9 @@ class Secrets:
         value: str,
         *,
         hosts: Sequence[str] = (),
-        header: str = "",
+        header: str | None = None,
         replace: bool = False,
+        readable: bool = False,
     ) -> SecretInfo:
         """Store a secret.
 
@@ -46,11 +47,19 @@ class Secrets:
             header: Header in which the secret is sent to the hosts, such as "Authorization: Bearer
                 {}". By default, the secret replaces the placeholder that a program sends.
             replace: Replace the value of a secret with this name. New commands get the new value.
+                The secret keeps its hosts and its header, unless you give others. `header=""`
+                removes the header.
+            readable: With `replace`: remove the hosts and the header, so that programs can read
+                the new value.
 
         Raises:
             AlreadyExistsError: There is a secret with this name and another value.
         """
-        return run(self._async.create(name, value, hosts=hosts, header=header, replace=replace))
+        return run(
+            self._async.create(
+                name, value, hosts=hosts, header=header, replace=replace, readable=readable
+            )
+        )
 
     def delete(self, name: str) -> None:
         """Delete a secret.

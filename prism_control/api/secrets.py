@@ -39,7 +39,7 @@ from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.results import Refused
-from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
+from prism_control.state.secrets import EXPLICIT_ACCESS_VERSION, PutSecret, RemoveSecret, SecretRow
 from prism_control.state.specs import SecretUse, Spec, plain_name
 
 #: A header with a placeholder for the value. The characters of the name are those of RFC 9110.
@@ -75,14 +75,11 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                 "character",
                 field="value",
             )
-        row = normalize_secret(
-            SecretRow(
-                full_name(request.name),
-                request.value,
-                hosts=tuple(request.hosts),
-                header=request.header,
+        if request.readable and (request.hosts or request.header):
+            raise InvalidArgumentError(
+                "readable: cannot be combined with hosts or a header", field="readable"
             )
-        )
+        name = full_name(request.name)
 
         async def create(request: pb.CreateSecretRequest, left_s: float) -> pb.Secret:
             unreadable = self._api.cipher.explain_unreadable()
@@ -93,14 +90,36 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                     reason="SECRETS_KEY_MISSING",
                 )
             size = request.ByteSize()
-            replaces = request.replace
-            result = await self._api.submit(PutSecret(self._encrypt(row), replaces), size)
+            result = await self._api.submit(self._put(name, request), size)
             if isinstance(result, Refused):
                 # An earlier attempt of the same call may be committed now, with the same value.
-                await commit(self._api, PutSecret(self._encrypt(row), replaces), size)
-            return _find(self._api.machine(), row.name)
+                await commit(self._api, self._put(name, request), size)
+            return _find(self._api.machine(), name)
 
         return await self._api.forwarder.call(request, context, create)
+
+    def _put(self, name: str, request: pb.CreateSecretRequest) -> PutSecret:
+        """Return the command for a request. Hosts and a header that it leaves out stay as they are.
+
+        Raises:
+            InvalidArgumentError: See `normalize_secret`.
+        """
+        machine = self._api.machine()
+        row = SecretRow(name, request.value, hosts=tuple(request.hosts), header=request.header)
+        keeps_hosts = not (request.hosts or request.readable)
+        stored = machine.secret(name)
+        if stored is not None and stored.hosts and not request.readable:
+            if not request.HasField("header"):
+                row = replace(row, header=stored.header)
+            if keeps_hosts:
+                # The client could not know that the value is for a header, which has no newline.
+                value = row.value.removesuffix("\n").removesuffix("\r")
+                row = replace(row, value=value, hosts=stored.hosts)
+        return PutSecret(
+            self._encrypt(normalize_secret(row)),
+            request.replace,
+            keeps_hosts=keeps_hosts and machine.command_version >= EXPLICIT_ACCESS_VERSION,
+        )
 
     def _encrypt(self, row: SecretRow) -> SecretRow:
         """Return a row for the log. If the value is unchanged, reuse the stored ciphertext."""

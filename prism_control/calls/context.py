@@ -11,7 +11,7 @@ import grpc.aio
 from prism_contract.causes import Condition
 from prism_contract.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
 from prism_contract.limits import MIB
-from prism_contract.names import shorten
+from prism_contract.names import DEFAULT_PROJECT, shorten
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
@@ -33,8 +33,6 @@ _BARRIER_TIMEOUT_S: Final = 6.0
 #: Number of recently deleted sandboxes that are searched for an unknown name. Tombstones have no
 #: index of names.
 _DELETED_MAX: Final = 1000
-#: The name of the default project for users. In the state its name is empty.
-DEFAULT_PROJECT: Final = "default"
 #: Memory limit for the first messages of the calls that wait until their sandbox runs.
 _WAITING_BYTES_MAX: Final = 32 * MIB
 #: The part of that for one client.

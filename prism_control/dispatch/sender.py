@@ -10,6 +10,7 @@ from prism.agent.v1 import agent_pb2
 from prism_contract.errors import (
     WrongStateError,
 )
+from prism_contract.names import DEFAULT_PROJECT
 from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.session import (
     LeaderContext,
@@ -115,7 +116,10 @@ class Sender:
             # Read once: there can be thousands, and they can change during a write.
             logins = machine.logins_by_project()
             cluster_logins = logins.pop("", [])
-            owners = {project: machine.image_owner(project) for project in logins}
+            owners = {
+                project: project if project == DEFAULT_PROJECT else machine.image_owner(project)
+                for project in logins
+            }
             credentials = agent_pb2.RegistryCredentialsList(
                 credentials=self._decrypted(cluster_logins), owners=owners.values()
             )

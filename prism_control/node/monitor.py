@@ -14,9 +14,10 @@ from msgspec.structs import asdict
 from prism.agent.v1 import agent_pb2
 from prism.cluster.v1 import cluster_pb2
 
+from prism_contract.names import DEFAULT_PROJECT
 from prism_control.batching.batcher import Batcher
 from prism_control.calls import shared_channels
-from prism_control.calls.context import DEFAULT_PROJECT, ApiContext
+from prism_control.calls.context import ApiContext
 from prism_control.data.quota import stored_amounts
 from prism_control.metrics import ControlMetrics
 from prism_control.node import findings

@@ -9,11 +9,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_contract.names import DEFAULT_PROJECT
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
 from prism_control.state.model import SandboxState
 from prism_control.state.project_handlers import no_project
 from prism_control.state.results import Applied, RefusalKind, Refused
-from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
+from prism_control.state.secrets import (
+    EXPLICIT_ACCESS_VERSION,
+    PutSecret,
+    ReencryptSecret,
+    RemoveSecret,
+)
 from prism_control.state.specs import Spec, plain_name
 from prism_control.state.tables import Tables
 
@@ -45,6 +51,13 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
             resource="secret",
         )
     if known is not None and known.hosts != secret.hosts:
+        if command.keeps_hosts:
+            return Refused(
+                RefusalKind.WRONG_STATE,
+                f"hosts: the hosts of secret {plain_name(secret.name)!r} have just changed: "
+                "try again",
+                "hosts",
+            )
         user_name = _first_user(tables, secret.name)
         if user_name:
             return Refused(
@@ -85,7 +98,10 @@ def remove(tables: Tables, command: RemoveSecret) -> Applied | Refused:
 def set_login(tables: Tables, command: SetRegistryLogin) -> Applied | Refused:
     """Store the credentials for a registry, or replace them."""
     login = command.login
-    if login.project not in tables.project_indexes:
+    is_default = (
+        login.project == DEFAULT_PROJECT and tables.command_version >= EXPLICIT_ACCESS_VERSION
+    )
+    if login.project not in tables.project_indexes and not is_default:
         return no_project(login.project)
     known = tables.registry_logins.get((login.project, login.registry))
     maximum = PROJECT_LOGINS_MAX if login.project else LOGINS_MAX

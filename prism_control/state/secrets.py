@@ -14,6 +14,8 @@ from msgspec import Struct
 TICKET_KEY: Final = "/tickets"
 #: The prefix of each encrypted value. Values from clients cannot contain this character.
 ENCRYPTED: Final = "\0"
+#: The first command version with `PutSecret.keeps_hosts`, and with logins of the default project.
+EXPLICIT_ACCESS_VERSION: Final = 3
 
 
 class SecretRow(Struct, frozen=True, array_like=True, gc=False):
@@ -46,10 +48,13 @@ class PutSecret(Struct, frozen=True, array_like=True, gc=False, tag=25):
 
     Attributes:
         replace: Whether to replace an existing secret that differs.
+        keeps_hosts: Whether the caller has named no hosts. The command is then refused if it would
+            change them. Needs command version 3.
     """
 
     secret: SecretRow
     replace: bool = False
+    keeps_hosts: bool = False
 
 
 class RemoveSecret(Struct, frozen=True, array_like=True, gc=False, tag=26):
@@ -81,7 +86,8 @@ class RegistryLogin(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         registry: Its address, as HOST or HOST:PORT.
-        project: The project that has this login; empty means the cluster.
+        project: The project that has this login. Unlike in other rows, the default project is
+            "default", because empty means all projects.
     """
 
     registry: str

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from prism_agent.data.images.errors import ImageError
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import parse_registry
+from prism_contract.names import DEFAULT_PROJECT
 
 #: Parts of Docker's config.json that have an entry for each registry.
 _CONFIG_SECTIONS: Final = ("auths", "credHelpers")
@@ -64,7 +65,7 @@ class Credentials:
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        #: Owner as in `OwnedName` → registry → credentials. The empty owner is the cluster.
+        #: Owner as in `set_logins` → registry → credentials.
         self._logins: dict[str, dict[str, Login]] = {}
 
     def set_logins(self, logins: Iterable[tuple[str, str, str]], owner: str = "") -> None:
@@ -72,7 +73,7 @@ class Credentials:
 
         Args:
             logins: Registry, user name and password of each.
-            owner: The project, as in `OwnedName`; empty means the cluster.
+            owner: The project, as in `OwnedName`, or "default". Empty means the cluster.
         """
         self._logins[owner] = {
             registry: Login(username, password) for registry, username, password in logins
@@ -97,7 +98,7 @@ class Credentials:
             ImageError: The node's own file cannot be read, or a program that it names fails.
         """
         registry = repository.partition("/")[0]
-        own = self._logins.get(owner, {}).get(registry) if owner else None
+        own = self._logins.get(owner or DEFAULT_PROJECT, {}).get(registry)
         if own is not None or project_only:
             return own
         content = self._read_file()

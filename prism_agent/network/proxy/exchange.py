@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeAlias
 
 import h11
@@ -19,6 +19,8 @@ from prism_agent.network.proxy.headers import (
     closes,
     request_headers,
 )
+from prism_agent.network.proxy.redaction import Redaction
+from prism_agent.network.proxy.websocket import FrameError, FrameRedaction
 
 #: Maximum size of all headers of a request or a response.
 _HEADERS_BYTES_MAX: Final = 64 * 1024
@@ -36,61 +38,9 @@ _FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
 #: How long to wait for the rest of the request body after the response is complete.
 _BODY_GRACE_S: Final = 1.0
 #: Errors with which a connection ends if the other side or the network does something unexpected.
-CONNECTION_ERRORS: Final = (OSError, EOFError, h11.ProtocolError)
+CONNECTION_ERRORS: Final = (OSError, EOFError, h11.ProtocolError, FrameError)
 
 Connect: TypeAlias = Callable[[], Awaitable["HttpStream"]]
-
-
-class Redaction:
-    """Replaces texts with asterisks, even if they span several parts of the stream.
-
-    The length does not change. The end of each part is held back, because it may be the beginning
-    of a secret. The amount depends only on the length of the secrets. If it depended on their
-    content, a program could guess them character by character, through a host that echoes its
-    guesses.
-
-    Args:
-        texts: The texts to hide, none of them empty.
-    """
-
-    def __init__(self, texts: Iterable[bytes]) -> None:
-        unique = sorted(set(texts), key=len)
-        self._held_max = len(unique[-1]) - 1 if unique else 0
-        #: The texts to redact. A text that contains a shorter one is omitted, because redacting the
-        #: shorter text already breaks it.
-        self._texts = [
-            text for i, text in enumerate(unique) if not any(each in text for each in unique[:i])
-        ]
-        self._held = b""
-
-    @property
-    def has_texts(self) -> bool:
-        """Whether there is anything to hide."""
-        return bool(self._texts)
-
-    @property
-    def has_buffered_data(self) -> bool:
-        """Whether a part of the stream is held back."""
-        return bool(self._held)
-
-    def hide(self, data: bytes) -> bytes:
-        """Return a complete text without the secrets."""
-        for text in self._texts:
-            data = data.replace(text, b"*" * len(text))
-        return data
-
-    def feed(self, data: bytes) -> bytes:
-        """Add the next part of the stream, and return the data that is safe to forward."""
-        data = self.hide(self._held + data)
-        end = max(0, len(data) - self._held_max)
-        self._held = data[end:]
-        return data[:end]
-
-    def flush(self) -> bytes:
-        """Return the data that is held back. Call this when the stream ends or pauses."""
-        rest = self._held
-        self._held = b""
-        return rest
 
 
 class HttpStream:
@@ -346,14 +296,13 @@ class Exchange:
 
         async def receive() -> None:
             data = server.protocol.trailing_data[0] or await server.read()
+            frames = FrameRedaction(redaction)
             while data:
-                await program.write(redaction.feed(data))
-                try:
-                    data = await server.read(_PAUSE_S)
-                except TimeoutError:
-                    await program.write(redaction.flush())
-                    data = await server.read()
-            await program.write(redaction.flush())
+                # Without secrets, the two sides may have agreed on extensions of the protocol.
+                for part in frames.feed(data) if redaction.has_texts else (data,):
+                    await program.write(part)
+                    await wait_for_turn()  # one read can contain thousands of frames
+                data = await server.read()
 
         async with asyncio.TaskGroup() as both:
             tasks = both.create_task(send()), both.create_task(receive())

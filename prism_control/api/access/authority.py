@@ -17,13 +17,13 @@ from prism_contract.errors import (
     PrismError,
     UnauthenticatedError,
 )
+from prism_contract.names import DEFAULT_PROJECT
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_control.api.access import rules
 from prism_control.api.access.hidden import value_remover
 from prism_control.api.access.last_uses import LastUses
 from prism_control.api.access.wrong_tokens import AuthFailureLimiter
-from prism_control.calls.context import DEFAULT_PROJECT
 from prism_control.state.joining import locked_out_message
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable

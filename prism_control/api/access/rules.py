@@ -132,7 +132,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
     },
     "prism.image.v1.RegistryService": {
         "ListLogins": _USER,
-        # In the default project, these two need the role OPERATOR.
+        # With `all_projects`, these two need the role OPERATOR.
         "Login": _ADMIN,
         "Logout": _ADMIN,
     },

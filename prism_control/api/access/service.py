@@ -24,14 +24,13 @@ from prism_contract.errors import (
     UnauthenticatedError,
     WrongStateError,
 )
-from prism_contract.names import generate_id, validate_name
+from prism_contract.names import DEFAULT_PROJECT, generate_id, validate_name
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.tokens import with_fingerprint
 from prism_control.api.access.authority import Authority
 from prism_control.calls import validation
 from prism_control.calls.context import (
-    DEFAULT_PROJECT,
     ApiContext,
     check_project,
     commit,

@@ -1,18 +1,24 @@
 """RegistryService: the credentials with which the nodes use private registries.
 
-They are a part of the replicated state. No method returns a password. The
-credentials of the default project are those of the cluster.
+They are a part of the replicated state. No method returns a password.
 """
 
+import asyncio
 from typing import Final
 
 from google.protobuf import empty_pb2
 from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    WrongStateError,
+)
 from prism_contract.image_names import parse_registry
 from prism_contract.limits import KIB
+from prism_contract.names import DEFAULT_PROJECT
 from prism_control.calls.context import (
     ApiContext,
     check_project,
@@ -25,13 +31,17 @@ from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
-from prism_control.state.secrets import RegistryLogin
+from prism_control.state.secrets import EXPLICIT_ACCESS_VERSION, RegistryLogin
 from prism_daemon_base import caller
 
 #: A login with a longer user name is refused.
 _USERNAME_BYTES_MAX: Final = 256
 #: Tokens of cloud providers have up to 5 KB.
 _PASSWORD_BYTES_MAX: Final = 16 * KIB
+#: A new cluster agrees on its command version a moment after its first election.
+_VERSION_WAIT_S: Final = 5.0
+#: How often to look at the version during that wait.
+_VERSION_POLL_S: Final = 0.05
 
 
 class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
@@ -44,9 +54,11 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         self, request: image_pb2.LoginRequest, context: Context
     ) -> image_pb2.RegistryLogin:
         """Store the credentials for a registry."""
-        login = _parse(request, _project_to_change())
+        login = _parse(request, _owner_to_change(all_projects=request.all_projects))
 
         async def store(request: image_pb2.LoginRequest, left_s: float) -> image_pb2.RegistryLogin:
+            if login.project == DEFAULT_PROJECT:
+                await self._wait_for_version(min(left_s / 2, _VERSION_WAIT_S))
             password = self._api.cipher.encrypt(login_name(login), login.password)
             encrypted = SetRegistryLogin(replace(login, password=password))
             await commit(self._api, encrypted, request.ByteSize())
@@ -57,7 +69,7 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
     async def Logout(self, request: image_pb2.LogoutRequest, context: Context) -> empty_pb2.Empty:
         """Remove the credentials for a registry."""
         registry = parse_registry(request.registry, "registry")
-        command = RemoveRegistryLogin(registry, _project_to_change())
+        command = RemoveRegistryLogin(registry, _owner_to_change(all_projects=request.all_projects))
 
         async def remove(request: image_pb2.LogoutRequest, left_s: float) -> empty_pb2.Empty:
             login = self._find(command.registry, command.project)
@@ -74,37 +86,48 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         machine = await latest_machine(self._api, context)
         project = current_project()
         check_project(machine, project)
-        own = machine.registry_logins(project) if project else []
-        logins = [*own, *machine.registry_logins()]
+        logins = [*machine.registry_logins(project or DEFAULT_PROJECT), *machine.registry_logins()]
         return image_pb2.ListLoginsResponse(logins=map(_proto, logins))
+
+    async def _wait_for_version(self, timeout_s: float) -> None:
+        """Return when all control nodes can store a login of the default project."""
+        for _ in range(1 + int(timeout_s / _VERSION_POLL_S)):
+            if self._api.machine().command_version >= EXPLICIT_ACCESS_VERSION:
+                return
+            await asyncio.sleep(_VERSION_POLL_S)
+        raise WrongStateError(
+            "the project default can have its own login only when all control nodes are upgraded: "
+            "finish the upgrade, or share the login with --all-projects"
+        )
 
     def _find(self, registry: str, project: str) -> image_pb2.RegistryLogin:
         machine = self._api.machine()
-        check_project(machine, project)
+        check_project(machine, current_project())
         for login in machine.registry_logins(project):
             if login.registry == registry:
                 return _proto(login)
         whose = f"project {project}" if project else "the cluster"
-        raise NotFoundError(
-            f"registry: {whose} has no credentials for {registry}", field="registry"
-        )
+        message = f"registry: {whose} has no credentials for {registry}"
+        if any(login.registry == registry for login in machine.registry_logins()):
+            message += ": to remove those of all projects, use --all-projects"
+        raise NotFoundError(message, field="registry")
 
 
-def _project_to_change() -> str:
+def _owner_to_change(*, all_projects: bool) -> str:
     """Return the project whose credentials the caller may change; empty means those of the cluster.
 
     Raises:
         PermissionDeniedError: The credentials belong to the cluster, and the caller is not an
             operator.
     """
-    project = current_project()
-    if not project and caller.identity.get().role < caller.Role.OPERATOR:
+    if not all_projects:
+        return current_project() or DEFAULT_PROJECT
+    if caller.identity.get().role < caller.Role.OPERATOR:
         raise PermissionDeniedError(
-            "registry: the credentials of the default project are for all projects, so changing "
-            "them needs the role operator",
+            "all_projects: changing the credentials of all projects needs the role operator",
             metadata={"role": "operator"},
         )
-    return project
+    return ""
 
 
 def _parse(request: image_pb2.LoginRequest, project: str) -> RegistryLogin:

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, StartupError
-from prism_contract.names import validate_name
-from prism_control.calls.context import DEFAULT_PROJECT
+from prism_contract.names import DEFAULT_PROJECT, validate_name
 
 logger = logging.getLogger(__name__)
 

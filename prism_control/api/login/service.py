@@ -18,12 +18,12 @@ from prism_contract.errors import (
     NotServedError,
     WrongStateError,
 )
-from prism_contract.names import generate_id
+from prism_contract.names import DEFAULT_PROJECT, generate_id
 from prism_control.api.access.service import new_token, to_proto
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.api.login.person import Person, identify
 from prism_control.api.login.provider import PendingError, Provider
-from prism_control.calls.context import DEFAULT_PROJECT, ApiContext, commit
+from prism_control.calls.context import ApiContext, commit
 from prism_control.calls.forward import Context
 from prism_control.state.tokens import LOGIN_MARK, PutToken, RemoveToken
 

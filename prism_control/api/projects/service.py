@@ -12,12 +12,11 @@ from prism_contract.downloads import parse_downloads
 from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.limits import TTL_S_MAX
-from prism_contract.names import generate_id, shorten, validate_name
+from prism_contract.names import DEFAULT_PROJECT, generate_id, shorten, validate_name
 from prism_contract.regions import ANY, HERE, validate_patterns
 from prism_control.api.projects.usage import list_usage
 from prism_control.calls import validation
 from prism_control.calls.context import (
-    DEFAULT_PROJECT,
     ApiContext,
     check_project,
     commit,

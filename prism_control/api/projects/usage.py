@@ -6,10 +6,9 @@ from typing import Final
 from prism.project.v1 import project_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.names import shorten
+from prism_contract.names import DEFAULT_PROJECT, shorten
 from prism_contract.numerals import is_integer, parse_integer
 from prism_control.calls import validation
-from prism_control.calls.context import DEFAULT_PROJECT
 from prism_control.state.machine import Machine
 from prism_control.state.usage import UsedAmounts
 

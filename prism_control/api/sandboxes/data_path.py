@@ -17,6 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism_contract.errors import (
     NodeUnreachableError,
     NoLeaderError,
+    PermissionDeniedError,
 )
 from prism_contract.rpc.call_end import CallEnd
 from prism_control.api.sandboxes.kept_requests import KeptRequests
@@ -70,6 +71,16 @@ _NETWORK_POLL_MIN_S: Final = 0.02
 _NETWORK_POLL_MAX_S: Final = 0.5
 
 
+def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
+    """Refuse the logs to a viewer if programs can print secrets there (docs/adr/0058)."""
+    if me.role < caller.Role.USER and any(not use.hosts for use in row.spec.secrets):
+        raise PermissionDeniedError(
+            f"the programs of sandbox {row.name} can print its secrets, so its logs need the role "
+            f"user, but {me.name} has the role viewer",
+            metadata={"role": "user"},
+        )
+
+
 def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
     """Return the implementation of a method that the agent of the sandbox serves.
 
@@ -98,6 +109,8 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
             row = await gate.wake(row, only_waits=target.is_repeated)
         # Check again with the real id, because a name can look like an id.
         me.check_port(row.id, port)
+        if name == "StreamLogs":
+            _check_may_read_logs(me, row)
         target.sandbox = row.id
         if hasattr(target, "request_id"):
             target.request_id = validation.ensure_request_id(target.request_id)

@@ -5,7 +5,6 @@ import contextlib
 
 import h11
 
-from prism_agent.network.proxy.exchange import Redaction
 from prism_agent.network.proxy.headers import (
     Headers,
     HeaderSecret,
@@ -13,6 +12,7 @@ from prism_agent.network.proxy.headers import (
     check_request,
     request_headers,
 )
+from prism_agent.network.proxy.redaction import Redaction
 
 _HOST = "api.example.org"
 _VALUE = b"s3cr3t-value"

@@ -46,9 +46,17 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
             assert pull(blue) == "IMAGE_DENIED"
             assert not node.call("ListLogins", blue).logins
 
-            # The login of the cluster lets all projects pull, but only operators push.
-            assert node.reason("Login", default, **login) == "PERMISSION_DENIED"
+            # A login without a project is only for the default project.
             node.call("Login", operator, **login)
+            wait_for("the login of the default project", lambda: pull(default) == "")
+            assert push(default) == ""
+            assert pull(blue) == "IMAGE_DENIED"
+            assert not node.call("ListLogins", blue).logins
+            node.call("Logout", default, registry=registry.address)
+
+            # The login of the cluster lets all projects pull, but only operators push.
+            assert node.reason("Login", default, **login, all_projects=True) == "PERMISSION_DENIED"
+            node.call("Login", operator, **login, all_projects=True)
             wait_for("the login of the cluster", lambda: pull(blue) == "")
             assert pull(blue, missing) == "IMAGE_NOT_FOUND"
             assert push(blue) == "IMAGE_DENIED"
@@ -58,7 +66,8 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
             backup = b"".join(part.data for part in node.call("Backup", operator))
             assert PASSWORD.encode() not in backup.replace(b"secrets", b"")  # the name of a table
             assert node.reason("Logout", blue, registry=registry.address) == "NOT_FOUND"
-            node.call("Logout", operator, registry=registry.address)
+            assert node.reason("Logout", operator, registry=registry.address) == "NOT_FOUND"
+            node.call("Logout", operator, registry=registry.address, all_projects=True)
             # A pull of a real image could still succeed, and then the node would have it.
             wait_for("the logout", lambda: pull(blue, missing) == "IMAGE_DENIED")
             assert pull(blue, other) == "IMAGE_DENIED"

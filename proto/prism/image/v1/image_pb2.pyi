@@ -1382,7 +1382,7 @@ class RegistryLogin(_message.Message):
     username: _builtins.str
     """Name of the user."""
     project: _builtins.str
-    """The project that owns the credentials. Empty means the cluster."""
+    """The project that owns the credentials, such as "default". Empty means that all projects use them."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the credentials were stored."""
@@ -1412,22 +1412,26 @@ class LoginRequest(_message.Message):
     REGISTRY_FIELD_NUMBER: _builtins.int
     USERNAME_FIELD_NUMBER: _builtins.int
     PASSWORD_FIELD_NUMBER: _builtins.int
+    ALL_PROJECTS_FIELD_NUMBER: _builtins.int
     registry: _builtins.str
     """Address of the registry, as host or host:port. Empty means Docker Hub."""
     username: _builtins.str
     """Name of the user, without a colon. Up to 256 bytes."""
     password: _builtins.str
     """Password or access token. Up to 16 KiB."""
+    all_projects: _builtins.bool
+    """Let all projects pull images with these credentials. Needs the role OPERATOR."""
     def __init__(
         self,
         *,
         registry: _builtins.str = ...,
         username: _builtins.str = ...,
         password: _builtins.str = ...,
+        all_projects: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["password", b"password", "registry", b"registry", "username", b"username"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "password", b"password", "registry", b"registry", "username", b"username"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1440,16 +1444,20 @@ class LogoutRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REGISTRY_FIELD_NUMBER: _builtins.int
+    ALL_PROJECTS_FIELD_NUMBER: _builtins.int
     registry: _builtins.str
     """Address of the registry, as host or host:port. Empty means Docker Hub."""
+    all_projects: _builtins.bool
+    """Remove the credentials that all projects use, instead of the project's own. Needs the role OPERATOR."""
     def __init__(
         self,
         *,
         registry: _builtins.str = ...,
+        all_projects: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["registry", b"registry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "registry", b"registry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1481,7 +1489,7 @@ class ListLoginsResponse(_message.Message):
     LOGINS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegistryLogin]:
-        """The registries. There are at most 64."""
+        """The registries. There are at most 16 of the project, and 64 for all projects."""
 
     def __init__(
         self,

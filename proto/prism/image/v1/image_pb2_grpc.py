@@ -452,9 +452,8 @@ class RegistryServiceStub(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     def __init__(self, channel):
@@ -484,9 +483,8 @@ class RegistryServiceServicer(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     def Login(self, request, context):
@@ -540,9 +538,8 @@ class RegistryService(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     @staticmethod

@@ -224,9 +224,8 @@ class RegistryServiceStub:
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     @_typing.overload
@@ -245,9 +244,8 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -262,9 +260,8 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
-    the images of all projects, and only the role OPERATOR can change them. Every other project has
-    its own credentials, which take precedence, and which its admins can change.
+    Each project has its own credentials, which its admins can change. The role OPERATOR can also store
+    credentials for all projects. A project's own credentials take precedence.
     """
 
     @_abc_1.abstractmethod

@@ -18,7 +18,7 @@ from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/secret/v1/secret.proto\x12\x0fprism.secret.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"y\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x0bupdate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\thas_value\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06header\x18\x05 \x01(\t\"b\n\x13\x43reateSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06header\x18\x05 \x01(\t\"\x14\n\x12ListSecretsRequest\"?\n\x13ListSecretsResponse\x12(\n\x07secrets\x18\x01 \x03(\x0b\x32\x17.prism.secret.v1.Secret\"#\n\x13\x44\x65leteSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xcf\x02\n\rSecretService\x12\x65\n\x0c\x43reateSecret\x12$.prism.secret.v1.CreateSecretRequest\x1a\x17.prism.secret.v1.Secret\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/secrets:\x01*\x12m\n\x0bListSecrets\x12#.prism.secret.v1.ListSecretsRequest\x1a$.prism.secret.v1.ListSecretsResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/secrets\x12h\n\x0c\x44\x65leteSecret\x12$.prism.secret.v1.DeleteSecretRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/secrets/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/secret/v1/secret.proto\x12\x0fprism.secret.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"y\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x0bupdate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\thas_value\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06header\x18\x05 \x01(\t\"\x84\x01\n\x13\x43reateSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x13\n\x06header\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08readable\x18\x06 \x01(\x08\x42\t\n\x07_header\"\x14\n\x12ListSecretsRequest\"?\n\x13ListSecretsResponse\x12(\n\x07secrets\x18\x01 \x03(\x0b\x32\x17.prism.secret.v1.Secret\"#\n\x13\x44\x65leteSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xcf\x02\n\rSecretService\x12\x65\n\x0c\x43reateSecret\x12$.prism.secret.v1.CreateSecretRequest\x1a\x17.prism.secret.v1.Secret\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/secrets:\x01*\x12m\n\x0bListSecrets\x12#.prism.secret.v1.ListSecretsRequest\x1a$.prism.secret.v1.ListSecretsResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/secrets\x12h\n\x0c\x44\x65leteSecret\x12$.prism.secret.v1.DeleteSecretRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/secrets/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,14 +33,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SECRETSERVICE'].methods_by_name['DeleteSecret']._serialized_options = b'\202\323\344\223\002\024*\022/v1/secrets/{name}'
   _globals['_SECRET']._serialized_start=141
   _globals['_SECRET']._serialized_end=262
-  _globals['_CREATESECRETREQUEST']._serialized_start=264
-  _globals['_CREATESECRETREQUEST']._serialized_end=362
-  _globals['_LISTSECRETSREQUEST']._serialized_start=364
-  _globals['_LISTSECRETSREQUEST']._serialized_end=384
-  _globals['_LISTSECRETSRESPONSE']._serialized_start=386
-  _globals['_LISTSECRETSRESPONSE']._serialized_end=449
-  _globals['_DELETESECRETREQUEST']._serialized_start=451
-  _globals['_DELETESECRETREQUEST']._serialized_end=486
-  _globals['_SECRETSERVICE']._serialized_start=489
-  _globals['_SECRETSERVICE']._serialized_end=824
+  _globals['_CREATESECRETREQUEST']._serialized_start=265
+  _globals['_CREATESECRETREQUEST']._serialized_end=397
+  _globals['_LISTSECRETSREQUEST']._serialized_start=399
+  _globals['_LISTSECRETSREQUEST']._serialized_end=419
+  _globals['_LISTSECRETSRESPONSE']._serialized_start=421
+  _globals['_LISTSECRETSRESPONSE']._serialized_end=484
+  _globals['_DELETESECRETREQUEST']._serialized_start=486
+  _globals['_DELETESECRETREQUEST']._serialized_end=521
+  _globals['_SECRETSERVICE']._serialized_start=524
+  _globals['_SECRETSERVICE']._serialized_end=859
 # @@protoc_insertion_point(module_scope)

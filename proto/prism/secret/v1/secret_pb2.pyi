@@ -80,6 +80,7 @@ class CreateSecretRequest(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     HOSTS_FIELD_NUMBER: _builtins.int
     HEADER_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name for the secret: 1 to 64 letters, digits and "_". The first character must not be a digit."""
     value: _builtins.str
@@ -90,13 +91,15 @@ class CreateSecretRequest(_message.Message):
     """
     header: _builtins.str
     """Header that the node's proxy sets in each request to the hosts. "{}" stands for the value.
-    Empty: see Secret.header.
+    Empty: see Secret.header. Not set: an existing secret keeps its header.
     """
+    readable: _builtins.bool
+    """Remove the hosts and the header of an existing secret, so that programs can read the new value."""
     @_builtins.property
     def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 8 DNS names, such as "api.example.org". Only they get the secret, over HTTPS on port 443. The
         value must then be one line of 8 bytes to 8 KiB in printable ASCII. Cannot change while a sandbox uses
-        the secret.
+        the secret. Empty: an existing secret keeps its hosts.
         """
 
     def __init__(
@@ -106,13 +109,16 @@ class CreateSecretRequest(_message.Message):
         value: _builtins.str = ...,
         replace: _builtins.bool = ...,
         hosts: _abc.Iterable[_builtins.str] | None = ...,
-        header: _builtins.str = ...,
+        header: _builtins.str | None = ...,
+        readable: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_header", b"_header", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hosts", b"hosts", "name", b"name", "replace", b"replace", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_header", b"_header", "header", b"header", "hosts", b"hosts", "name", b"name", "readable", b"readable", "replace", b"replace", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__header: _TypeAlias = _typing.Literal["header"]  # noqa: Y015
+    _WhichOneofArgType__header: _TypeAlias = _typing.Literal["_header", b"_header"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__header) -> _WhichOneofReturnType__header | None: ...
 
 Global___CreateSecretRequest: _TypeAlias = CreateSecretRequest  # noqa: Y015
 

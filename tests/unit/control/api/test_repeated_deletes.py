@@ -79,7 +79,9 @@ REMOVALS: dict[str, Delete] = DELETES | {
     "DeleteVolume": lambda api: VolumeServicer(api).DeleteVolume(
         DeleteVolumeRequest(name="x"), CALL
     ),
-    "Logout": lambda api: RegistryServicer(api).Logout(LogoutRequest(registry="x.example"), CALL),
+    "Logout": lambda api: RegistryServicer(api).Logout(
+        LogoutRequest(registry="x.example", all_projects=True), CALL
+    ),
 }
 #: Creates the object of each removal, at the time of the leader.
 CREATES: dict[str, Callable[[Leader], object]] = {

@@ -114,3 +114,11 @@ def test_the_hosts_of_a_secret_cannot_change_while_a_sandbox_uses_it() -> None:
     assert driver.run_one(PutSecret(other, replace=True)) == Applied()
     driver.run(c.DeleteSandbox("", b"", "sb-2"))
     assert driver.run_one(put("KEY", replace=True)) == Applied()
+
+
+def test_a_new_value_does_not_undo_a_restriction_that_was_committed_just_before() -> None:
+    driver = Driver()
+    driver.run(PutSecret(SecretRow("KEY", "hunter2", hosts=("api.example.org",))))
+    late = PutSecret(SecretRow("KEY", "other"), replace=True, keeps_hosts=True)
+    assert kind_of(driver.run_one(late)) is RefusalKind.WRONG_STATE
+    assert [each.hosts for each in driver.machine.secrets()] == [("api.example.org",)]

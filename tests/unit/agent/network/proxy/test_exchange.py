@@ -8,8 +8,9 @@ import h11
 import pytest
 
 from prism_agent.network.proxy import exchange
-from prism_agent.network.proxy.exchange import Exchange, HttpStream, Redaction
+from prism_agent.network.proxy.exchange import Exchange, HttpStream
 from prism_agent.network.proxy.headers import HeaderSecret
+from prism_agent.network.proxy.redaction import Redaction
 
 CHUNKS = 1000
 SECRET = b"sk-sk-1234"

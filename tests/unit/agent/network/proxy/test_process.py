@@ -220,8 +220,9 @@ async def test_websockets_pass_without_the_secret_in_the_answers(world: World) -
         writer.write(
             b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
         )
-        writer.write(await reader.readexactly(5))
-        writer.write(await reader.readexactly(4) + VALUE.encode())
+        writer.write(b"\x81\x05" + await reader.readexactly(5))
+        writer.write(b"\x01\x07" + await reader.readexactly(4) + VALUE[:3].encode())
+        writer.write(bytes((0x80, len(VALUE) - 3)) + VALUE[3:].encode())
 
     world.handle = upgrade
     reader, writer = await world.connect()
@@ -229,9 +230,10 @@ async def test_websockets_pass_without_the_secret_in_the_answers(world: World) -
     assert (await read_head(reader)).startswith("HTTP/1.1 101 ")
     # A right guess returns as any other data.
     writer.write(VALUE[:5].encode())
-    assert await reader.readexactly(5) == VALUE[:5].encode()
+    assert await reader.readexactly(7) == b"\x81\x05" + VALUE[:5].encode()
     writer.write(b"ping")
-    assert await reader.read() == b"ping" + b"*" * len(VALUE)
+    message = b"ping" + b"*" * len(VALUE)
+    assert await reader.read() == b"\x01\x00" + bytes((0x80, len(message))) + message
     writer.close()
     assert VALUE in world.received[0]
 
