@@ -28,6 +28,8 @@ class Short(NamedTuple):
     sample: Callable[[int], tuple[str, ...]] = lambda _: ()
     #: Matches the output after a failure. It decides if the run is stopped before its end.
     failure: str = FAILURE
+    #: Whether it runs also on the other days, unless the tests that are due need its time.
+    is_in_each_run: bool = False
 
 
 class Kind(NamedTuple):
@@ -153,7 +155,7 @@ KINDS: Final = (
     Kind("test", 20),
     Kind("test-full", 90),
     Kind("newcomer", 20, needs_root=True),
-    Kind("soak", 20, needs_root=True),
+    Kind("compatibility", 30, needs_root=True),
     Kind(
         "chaos",
         60,
@@ -321,4 +323,5 @@ KINDS: Final = (
         paths=("tests/promises/",),
     ),
     Kind("fuzz", 45, ("SECONDS=30",), short=Short(3, _fuzz_targets), paths=("tests/fuzz/",)),
+    Kind("soak", 20, needs_root=True, short=Short(5, is_in_each_run=True)),
 )

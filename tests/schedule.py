@@ -62,8 +62,8 @@ ALWAYS: Final = (
     Step("install-dev", 1.5, 15),
     Step("lint", 2, 15, shows_speed=True),
     Step("newcomer", 4.5, 20),
-    Step("soak", 5, 20),
     Step("prepare", 2, 15),
+    Step("compatibility", 5, 30),
 )
 #: The estimate for what `.ci/run` installs before the first step.
 INSTALLATION: Final = 2.5
@@ -77,7 +77,7 @@ class Item(NamedTuple):
     minutes: float
     #: None for a file.
     kind: Kind | None = None
-    #: Why it has its place in the queue: "due", "changed" or "rotation".
+    #: Why it has its place in the queue: "due", "each run", "changed" or "rotation".
     why: str = "rotation"
 
 
@@ -98,8 +98,8 @@ def queue(
 ) -> list[Item]:
     """Return all items, the most important first.
 
-    First come those that are due, then the selected ones, and then those of the other days,
-    beginning with a day that the seed chooses.
+    First come those that are due, then those of each run, then the selected ones, and then those
+    of the other days, beginning with a day that the seed chooses.
 
     Args:
         files: The seconds of each slow test file.
@@ -122,8 +122,13 @@ def queue(
     first = seed % CYCLE_DAYS
     rest = {each.name: each for items in days[first:] + days[:first] for each in items}
     due = [rest.pop(each.name)._replace(why="due") for each in days[day % CYCLE_DAYS]]
+    regular = [
+        rest.pop(each.target)._replace(why="each run")
+        for each in kinds
+        if each.target in rest and isinstance(each.short, Short) and each.short.is_in_each_run
+    ]
     changed = [rest.pop(name)._replace(why="changed") for name in selected if name in rest]
-    return [*due, *changed, *rest.values()]
+    return [*due, *regular, *changed, *rest.values()]
 
 
 def estimate(items: Sequence[Item]) -> float:
@@ -141,6 +146,9 @@ def next_items(waiting: Sequence[Item], minutes: float) -> list[Item]:
     for item in waiting:
         if estimate([*chosen, item]) <= minutes:
             chosen.append(item)
+    # It fits beside all that is due. Later, a step that takes too long could use up its time.
+    if regular := [each for each in chosen if each.why == "each run"]:
+        return regular[:1]
     if chosen and chosen[0].kind:
         return chosen[:1]
     files = [each for each in chosen if not each.kind]
@@ -225,6 +233,7 @@ class Run:
                     self.leave_out(item.name, "stopped at the deadline, without a failure so far")
         reasons = {
             "due": "no time, although due today",
+            "each run": "no time on a machine this slow; they are due on other days",
             "changed": "no time, although the change selects them",
             "rotation": "no time; they are due on other days",
         }

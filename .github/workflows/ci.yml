@@ -51,7 +51,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [test, test-full, soak, newcomer]
+        step: [test, test-full, compatibility, soak, newcomer]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -1,9 +1,7 @@
 """The examples of the SDK print what their docstrings say, and the commands of guides work."""
 
 import asyncio
-import re
 import runpy
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,9 +11,8 @@ import pytest_asyncio
 from prism_client import Prism
 from tests import needs
 from tests.rigs.cluster import Cluster
-from tests.rigs.image_builder import debian_image
-from tests.rigs.programs import ROOT, environment, prismctl, run_program
-from tests.rigs.runbooks import commands, promised_output, run
+from tests.rigs.programs import ROOT
+from tests.rigs.runbooks import check_example, commands, provide_python, run
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
 #: `make regions` tests regions.py, and `.ci/newcomer` tests crash.py.
@@ -37,36 +34,12 @@ def needs_image(example: Path) -> bool:
     return "python:3.12-slim" in example.read_text()
 
 
-def import_python(api: str, directory: Path) -> None:
-    """Give the node an image with Python, under the name that the examples use."""
-    archive = directory / "python.tar"
-    run_program("tar", "-C", debian_image(), "-cf", archive, ".")
-    prismctl(api, "image", "import", str(archive), "--name=python:3.12-slim")
-
-
-async def provide_python(api: str, directory: Path) -> None:
-    needs.root.check()
-    if "python:3.12-slim" not in prismctl(api, "image", "ls", "-o", "name").stdout:
-        await asyncio.to_thread(import_python, api, directory)
-
-
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 async def test_example_prints_what_it_says(cluster: Cluster, path: Path, tmp_path: Path) -> None:
     if needs_image(path):
-        await provide_python(cluster.nodes[0].api, tmp_path)
-    expected = promised_output(path)
-    result = await asyncio.to_thread(
-        run_program,
-        sys.executable,
-        path,
-        env=environment() | {"PRISM_API": cluster.nodes[0].api},
-        timeout_s=100,
-    )
-    # "…" stands for a figure that differs from run to run.
-    is_same = re.fullmatch(re.escape(expected).replace("…", "[0-9.]+"), result.stdout.strip())
-    assert is_same, result.stdout
-    assert result.stderr == "", result.stdout
+        await asyncio.to_thread(provide_python, cluster.nodes[0].api, tmp_path)
+    await asyncio.to_thread(check_example, path, cluster.nodes[0].api)
 
 
 @pytest.mark.asyncio(loop_scope="module")
@@ -84,7 +57,7 @@ async def test_commands_of_a_guide_work(
     api = cluster.nodes[0].api
     lines = commands(heading)
     if "python:3.12-slim" in "".join(lines):
-        await provide_python(api, tmp_path)
+        await asyncio.to_thread(provide_python, api, tmp_path)
     assert output in await asyncio.to_thread(run, lines, tmp_path, PRISM_API=api)
 
 

@@ -17,11 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tests import needs
 from tests.rigs.control_node import ControlNode
-from tests.rigs.programs import ROOT, environment
+from tests.rigs.image_builder import debian_image
+from tests.rigs.programs import ROOT, environment, prismctl, run_program
 from tests.rigs.waiting import WAIT_S
 
-_PAGES: Final = (*ROOT.glob("docs/operations/*.md"), *ROOT.glob("docs/guides/*.md"))
 _SETTING: Final = re.compile(r"PRISM_[A-Z_]+=\S*")
 #: A code block, which is indented in a list, or a call of the SDK in a sentence.
 _EXAMPLE: Final = re.compile(
@@ -59,13 +60,19 @@ def examples(text: str) -> Iterator[Example]:
             yield from (Example("sh", line.strip()) for line in lines if line.strip())
 
 
+def section(text: str, heading: str) -> str:
+    """Return the text below a heading, up to the next heading; empty if the page lacks it."""
+    found = re.search(rf"^#+ {re.escape(heading)}\n(.*?)(?=^## |^### |\Z)", text, re.M | re.S)
+    return found[1] if found else ""
+
+
 def commands(heading: str) -> list[str]:
     """Return the lines of the code blocks below a heading, up to the next heading."""
-    section = re.compile(rf"^#+ {re.escape(heading)}\n(.*?)(?=^## |^### |\Z)", re.M | re.S)
-    matches = (section.search(page.read_text(encoding="utf-8")) for page in _PAGES)
-    found = next(filter(None, matches), None)
+    pages = (*ROOT.glob("docs/operations/*.md"), *ROOT.glob("docs/guides/*.md"))
+    sections = (section(page.read_text(encoding="utf-8"), heading) for page in pages)
+    found = next(filter(None, sections), None)
     assert found, f"no runbook has the heading {heading!r}"
-    lines = [each.code for each in examples(found[1]) if each.language == "sh"]
+    lines = [each.code for each in examples(found) if each.language == "sh"]
     assert lines, f"there are no commands below {heading!r}"
     return lines
 
@@ -191,3 +198,22 @@ class Machine:
 def promised_output(example: Path) -> str:
     docstring = ast.get_docstring(ast.parse(example.read_text())) or ""
     return textwrap.dedent(docstring.partition("Prints:\n")[2])
+
+
+def check_example(example: Path, api: str, timeout_s: float = 100) -> None:
+    """Run a program of docs/examples. It must print what its docstring says, and no errors."""
+    variables = _environment({"PRISM_API": api})
+    result = run_program(sys.executable, example, env=variables, timeout_s=timeout_s)
+    # "…" stands for a figure that differs from run to run.
+    expected = re.escape(promised_output(example)).replace("…", "[0-9.]+")
+    assert re.fullmatch(expected, result.stdout.strip()), result.stdout
+    assert result.stderr == "", result.stderr
+
+
+def provide_python(api: str, directory: Path) -> None:
+    """Give the cluster an image with Python, under the name that the examples use."""
+    needs.root.check()
+    if "python:3.12-slim" not in prismctl(api, "image", "ls", "-o", "name").stdout:
+        archive = directory / "python.tar"
+        run_program("tar", "-C", debian_image(), "-cf", archive, ".")
+        prismctl(api, "image", "import", str(archive), "--name=python:3.12-slim")

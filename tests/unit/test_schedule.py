@@ -12,7 +12,7 @@ from tests.schedule import BUDGET, CUT, CYCLE_DAYS, FAILED, PASSED, Outcome, Run
 
 #: The real kinds with their real times, on a machine that lacks nothing.
 SHORTS = [
-    Kind(each.target, each.minutes_max, short=Short(each.short.minutes))
+    Kind(each.target, each.minutes_max, short=each.short._replace(sample=lambda _: ()))
     for each in KINDS
     if isinstance(each.short, Short)
 ]
@@ -61,6 +61,22 @@ def test_a_run_each_day_reaches_all_real_tests_in_one_cycle_on_a_slow_machine() 
         reached |= set(passed(Machine(1.5).run(files, list(files), day)))
     missed = {*files, *(each.target for each in SHORTS)} - reached
     assert not missed, "these do not fit in their day: split the files, or shorten that day's kind"
+
+
+@pytest.mark.parametrize("slowness", [0.7, 1, 1.25])
+def test_each_run_has_the_soak_and_all_that_is_due_unless_the_machine_is_slow(
+    slowness: float,
+) -> None:
+    files = affected.slow_files()
+    for day in range(CYCLE_DAYS):
+        run = Machine(slowness).run(files, list(files), day)
+        assert "soak" in passed(run)
+        assert "no time, although due today" not in run.left_out
+
+
+def test_even_a_slow_machine_checks_compatibility_after_the_downloads() -> None:
+    targets = [step.target for step, _, _ in Machine(3).run(FILES).done]
+    assert targets[-2:] == ["prepare", "compatibility"]
 
 
 def test_files_that_come_and_go_do_not_change_the_day_of_another() -> None:

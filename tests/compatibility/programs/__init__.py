@@ -1,0 +1,1 @@
+"""A program that follows the manual of the release keeps working."""
