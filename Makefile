@@ -38,14 +38,19 @@ build/tools/%: deploy/%/requirements.txt | install
 PYTEST = $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 
 ##@ Every day
-.PHONY: up down status check test format proto sync docs bench-quick
+.PHONY: up down delete-data status check test format proto sync docs bench-quick
 
 up: install ## Start a cluster on this machine, and run code in a sandbox.
 	@$(BIN)/prismctl up
 
 # This does not need $(VENV), because the cluster can still run after the directory was deleted.
-down: ## Stop the cluster, and delete its data.
-	@if [ -e "$${PRISM_RUN_DIR:-.run}" ] || [ -n "$(filter /usr/%,$(CURDIR))" ]; then python3 -I prism_cli/local/cluster.py; else echo "No cluster is running."; fi
+DOWN = if [ -e "$${PRISM_RUN_DIR:-.run}" ] || [ -n "$(filter /usr/%,$(CURDIR))" ]; then python3 -I prism_cli/local/cluster.py $(1); else echo "No cluster is running."; fi
+
+down: ## Stop the cluster. `make up` continues with its data.
+	@$(call DOWN)
+
+delete-data: ## Stop the cluster, and delete its data.
+	@$(call DOWN,--delete-data)
 
 status: install ## Show the processes of the cluster.
 	@$(BIN)/prismctl status
@@ -308,7 +313,7 @@ upgrade-test: install-dev ## Upgrade a cluster from a release's files to this tr
 constraints: install-dev ## Write the installed package versions to constraints.txt.
 	deploy/write_constraints.sh
 
-clean: down ## Stop the cluster, and delete all generated files.
+clean: down ## Stop the cluster, and delete all generated files. The data of the cluster stays.
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -170,7 +170,7 @@ def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) 
     Args:
         data_dir: The agent's data directory; None means that it has none, because it only tests
             runtimes.
-        is_purge: The process only removes sandboxes.
+        is_purge: The process only stops or removes sandboxes.
 
     Raises:
         StartupError: The data directory cannot be used, or the user may not have such a namespace.
@@ -413,6 +413,12 @@ def _read_node_id(data_dir: Path) -> str:
     help="When prism-agent ends: keep leaves the sandboxes running, delete removes them.",
 )
 @click.option(
+    "--stop",
+    is_flag=True,
+    help="Stop the sandboxes that prism-agent has left running in --data-dir, and exit. They "
+    "keep their files, and nothing stays mounted.",
+)
+@click.option(
     "--purge",
     is_flag=True,
     help="Remove the sandboxes that prism-agent has left in --data-dir, and exit. Without "
@@ -437,19 +443,23 @@ def _read_node_id(data_dir: Path) -> str:
 @settings.trace_options
 @settings.common_options
 def command(log_level: str, log_format: log.Format, log_file: str | None, **flags: Any) -> int:
-    """Run the agent until it is stopped, or perform --purge, --take-over or --probe."""
+    """Run the agent until it is stopped, or perform --stop, --purge, --take-over or --probe."""
     # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
+    should_stop = flags.pop("stop")
     should_purge = flags.pop("purge")
     should_probe = flags.pop("probe")
+    if should_stop and (should_purge or should_probe or flags["take_over"]):
+        raise InvalidArgumentError("--stop: cannot be used with --purge, --probe or --take-over")
     if should_purge and should_probe:
         raise InvalidArgumentError("--purge: cannot be used with --probe")
+    ends_sandboxes = should_stop or should_purge
     if flags.pop("take_over"):
         if should_purge or should_probe:
             raise InvalidArgumentError("--take-over: cannot be used with --purge or --probe")
         _take_over(Path(flags["data_dir"]).absolute())
         return 0
-    if not (should_purge or should_probe):
+    if not (ends_sandboxes or should_probe):
         settings.check_private_paths()
     settings.hide_join_secrets()
     tls_files = settings.configure_tls(flags, PeerRole.AGENT)
@@ -458,19 +468,22 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     agent_settings = replace(_to_settings(flags), audit=audit, tls_files=tls_files)
     log.configure(log_level, log_format, log_file)
     listening.warn_if_expiring()
-    if should_purge and not os.path.isdir(agent_settings.data_dir):
+    if ends_sandboxes and not os.path.isdir(agent_settings.data_dir):
         return 0  # the next step would create the directory
     if runs_programs(agent_settings.runtime):
         data_dir = None if should_probe else agent_settings.data_dir
-        _become_root_of_namespace(data_dir, is_purge=should_purge)
+        _become_root_of_namespace(data_dir, is_purge=ends_sandboxes)
     log.start()
     if should_probe:
         return 0 if asyncio.run(selftest(agent_settings.runtime, agent_settings.vm)) else 1
-    if not should_purge:
+    if not ends_sandboxes:
         tracing.configure(traces, "prism-agent")
     memory.configure(_GC_THRESHOLDS)
     with asyncio.Runner(loop_factory=AgentLoop) as runner:
-        runner.run(purge(agent_settings.data_dir) if should_purge else Agent(agent_settings).run())
+        if ends_sandboxes:
+            runner.run(purge(agent_settings.data_dir, keeps_files=should_stop))
+        else:
+            runner.run(Agent(agent_settings).run())
     return 0
 
 

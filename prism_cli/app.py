@@ -315,7 +315,7 @@ app: Final = CommandGroup(
         },
         "A cluster on this machine": {
             "up": Entry("Start it, and run code in a sandbox", "local.commands"),
-            "down": Entry("Stop it, and delete its data", "local.commands"),
+            "down": Entry("Stop it, and keep its data", "local.commands"),
             "status": Entry("List its processes", "local.commands"),
         },
         "Tools": {

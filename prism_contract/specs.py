@@ -24,6 +24,9 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
         original: The spec of the original.
         changes: The overrides. Environment variables, labels, limits, volumes, mounts and secrets
             are merged with the original's.
+
+    Raises:
+        InvalidArgumentError: The copy could write to a volume that the changes do not name.
     """
     reset(original := copy.copy(original), changes.reset)
     spec = copy.copy(original)
@@ -47,16 +50,32 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     paths |= {_normalised(mount.path) for mount in changes.mounts}
     spec.ClearField("volumes")
     spec.volumes.extend(mount for mount in original.volumes if mount.path not in paths)
+    _check_shared_volumes(spec.volumes, changes)
     spec.ClearField("mounts")
     spec.mounts.extend(mount for mount in original.mounts if mount.path not in paths)
     targets = {use.path or use.env or use.name for use in changes.secrets}
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
+    if "idle_timeout" in changes.reset and not changes.HasField("idle_timeout"):
+        spec.ClearField("on_idle")
     spec.MergeFrom(changes)
     spec.ClearField("reset")
     if "repeat_with_network" in changes.reset:  # otherwise the project's default would set it again
         spec.reset.append("repeat_with_network")
     return spec
+
+
+def _check_shared_volumes(inherited: Sequence[pb.VolumeMount], changes: pb.SandboxSpec) -> None:
+    """Refuse a copy that could change the original's files, unless the caller asks for that."""
+    named = {mount.name for mount in changes.volumes if not mount.read_only}
+    for mount in inherited:
+        if not mount.read_only and mount.name not in named:
+            raise InvalidArgumentError(
+                f"spec.volumes: volumes are not copied, so the copy would write to the original's "
+                f"volume {mount.name}. To share it, name it again ({mount.name}:{mount.path}). Or "
+                "mount it read-only, mount another volume there, or reset the option volumes",
+                field="spec.volumes",
+            )
 
 
 def _normalised(path: str) -> str:

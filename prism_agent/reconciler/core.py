@@ -26,6 +26,7 @@ from prism_agent.reconciler.actions import (
     UpdateRecord,
 )
 from prism_agent.reconciler.model import (
+    IDLE_TIMEOUT,
     LEASE_EXPIRED,
     LIMITS_NOT_HELD,
     PULLING_IMAGE,
@@ -191,6 +192,8 @@ class Reconciler(Transitions):
         if new.spec != old.spec:
             actions.append(self._resize(sandbox))
         if new.desired is Desired.DELETED:
+            if sandbox.reason == IDLE_TIMEOUT:  # it explains the stop, and not the delete
+                sandbox.reason = sandbox.message = ""
             return self._delete(sandbox)
         if new.desired in _NOT_RUNNING:
             return actions + self._converge_stopped(sandbox)
@@ -498,7 +501,7 @@ class Reconciler(Transitions):
         sandbox = self.sandboxes[sandbox_id]
         if sandbox.phase is not Phase.STOPPING:
             return []
-        sandbox.phase = Phase.FAILED if sandbox.reason else Phase.STOPPED
+        sandbox.phase = Phase.FAILED if sandbox.stop_is_failure else Phase.STOPPED
         sandbox.has_memory = False
         if sandbox.must_be_deleted:
             return self._delete(sandbox)
@@ -543,6 +546,15 @@ class Reconciler(Transitions):
         sandbox.reason = reason
         sandbox.message = message
         return self._delete(sandbox)
+
+    def idled(self, sandbox_id: str, message: str) -> list[Action]:
+        """Stop a sandbox whose idle timeout has passed, without waiting for the leader."""
+        sandbox = self.sandboxes.get(sandbox_id)
+        if sandbox is None or sandbox.phase is not Phase.READY:
+            return []
+        sandbox.reason = IDLE_TIMEOUT
+        sandbox.message = message
+        return [self._stop(sandbox)]
 
     def acknowledged(self, sandbox_id: str) -> list[Action]:
         """Forget a deleted sandbox after the leader has committed the latest report about it."""

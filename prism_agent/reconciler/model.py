@@ -71,6 +71,8 @@ LIMITS_NOT_HELD: Final = "LIMITS_NOT_HELD"
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a sandbox that has ended with the lease of its node, because it was not frozen in time.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+#: Reason of a sandbox that was stopped or deleted because nobody used it.
+IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
 
 
 class WantedRestore(msgspec.Struct, frozen=True):
@@ -192,6 +194,11 @@ class RecordedState(msgspec.Struct):
     def is_frozen(self) -> bool:
         """Whether it is paused only for lack of a lease. To the leader, it is still READY."""
         return self.is_paused_by_node and self.phase in PAUSE_PHASES
+
+    @property
+    def stop_is_failure(self) -> bool:
+        """Whether the reason for its stop, such as an expired lease, makes the sandbox FAILED."""
+        return self.reason not in ("", IDLE_TIMEOUT)
 
     @property
     def sandbox_id(self) -> str:

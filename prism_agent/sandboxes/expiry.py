@@ -1,7 +1,7 @@
 """Enforces the time to live (TTL) and the idle timeout of the sandboxes on this node.
 
-The agent deletes expired sandboxes by itself, so that they end on time even if no control node can
-be reached. The leader also deletes them, in case the agent is gone. Deadlines use the cluster's
+The agent ends expired sandboxes by itself, so that they end on time even if no control node can
+be reached. The leader also enforces the TTL, in case the agent is gone. Deadlines use the cluster's
 time. The clock of this node is used only until the leader has sent the cluster's time.
 """
 
@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 
-from prism_agent.reconciler.model import Phase
+from prism_agent.reconciler.model import IDLE_TIMEOUT, Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_contract.limits import DISCONNECT_GRACE_S
 
@@ -92,7 +92,7 @@ class ExpiryTimer:
 
 
 def _idle_timeout_s(handle: SandboxHandle) -> float:
-    """Return the time without activity after which a sandbox is deleted; 0 means no limit."""
+    """Return the time without activity after which a sandbox ends; 0 means no limit."""
     # In other phases, such as during a slow pause or stop, nobody can use the sandbox.
     is_ready = handle.record.phase is Phase.READY
     if handle.running is None or not is_ready or not handle.spec.HasField("idle_timeout"):
@@ -121,5 +121,5 @@ def _expiry_reason(
         return "TTL_EXPIRED", "its time to live has passed"
     timeout_s = _idle_timeout_s(handle)
     if timeout_s and min(handle.execs.idle_s(), idle_max_s) >= timeout_s:
-        return "IDLE_TIMEOUT", f"it was not used for {timeout_s:g} s"
+        return IDLE_TIMEOUT, f"it was not used for {timeout_s:g} s"
     return None

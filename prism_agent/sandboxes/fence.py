@@ -24,7 +24,7 @@ _ISOLATED_FIELDS: Final = frozenset(
         "image", "limits", "env", "labels", "ttl", "idle_timeout", "runtime", "on_node_loss",
         "default_on_node_loss", "unprotected_reason", "priority", "node_selector", "start_command",
         "mounts", "secrets", "on_preemption", "privileged", "without_memory", "history", "parent",
-        "history_output_bytes", "mark_port", "repeat_with_network", "reset",
+        "history_output_bytes", "mark_port", "repeat_with_network", "reset", "on_idle",
     }
 )  # fmt: skip
 

@@ -267,6 +267,20 @@ class SandboxManager:
             self._state.forget(sandbox_id)
         return True
 
+    async def end_processes(self) -> None:
+        """End the processes of all sandboxes, and keep their files. Call it instead of `run`.
+
+        Raises:
+            OSError: Some processes or mounts are left.
+        """
+        handles = self._state.handles.values()
+        ends = (self._stop_handler.end_processes(it) for it in handles if it.running is not None)
+        results = await asyncio.gather(*ends, return_exceptions=True)
+        usage.save_ledger(self._state)
+        for result in results:
+            if result is not None:
+                raise result
+
     # ── for the control session ──
 
     def assign(self, term: int, assignments: Iterable[WantedSandbox], complete: bool) -> None:

@@ -8,9 +8,11 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 
+from prism.sandbox.v1.sandbox_pb2 import ON_IDLE_STOP
+
 from prism_agent.reconciler.actions import Action
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.reconciler.model import UP, Phase
+from prism_agent.reconciler.model import IDLE_TIMEOUT, UP, Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.batch import JournalBatch
@@ -119,7 +121,10 @@ class AgentState:
         return sandbox.phase in UP or sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _expire(self, sandbox_id: str, reason: str, message: str) -> None:
-        self.perform(self.reconciler.expired(sandbox_id, reason, message))
+        if reason == IDLE_TIMEOUT and self.handles[sandbox_id].spec.on_idle == ON_IDLE_STOP:
+            self.perform(self.reconciler.idled(sandbox_id, message))
+        else:
+            self.perform(self.reconciler.expired(sandbox_id, reason, message))
 
     def forget(self, sandbox_id: str) -> None:
         """Remove the handle, directory and journal record of a deleted sandbox, if any."""

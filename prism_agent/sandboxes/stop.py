@@ -1,6 +1,7 @@
 """Stops and deletes sandboxes."""
 
 import asyncio
+import time
 from collections.abc import Coroutine, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
@@ -9,7 +10,7 @@ from prism_agent import limits
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.saved_machine import forget_memory
 from prism_agent.reconciler.actions import Delete, ShortenGrace, Stop
-from prism_agent.reconciler.model import Desired, Phase
+from prism_agent.reconciler.model import UP, Desired, Phase
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import GracePeriod, SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
@@ -132,10 +133,34 @@ class StopHandler:
             self._finish_delete(handle)
         else:
             sandbox = state.reconciler.sandboxes.get(handle.record.sandbox_id)
-            if sandbox is not None and sandbox.reason:
-                # A sandbox that is stopped for a reason, such as an expired lease, has failed.
+            if sandbox is not None and sandbox.stop_is_failure:
                 await state.record_failure(handle, sandbox.reason, sandbox.message)
             state.perform(state.reconciler.stopped(handle.record.sandbox_id))
+
+    async def end_processes(self, handle: SandboxHandle) -> None:
+        """End the processes of an adopted sandbox, in a process that runs no reconciler.
+
+        The record stays STOPPING. So the next agent finishes the stop as after a crash: it records
+        the last step of the history, and reports to the leader.
+
+        Raises:
+            OSError: Some processes or mounts are left.
+        """
+        state = self._state
+        record = handle.record
+        if record.phase in UP:
+            record.phase = Phase.STOPPING
+            record.phase_time_s = time.time()
+            record.reason = record.message = ""
+            state.journal.write(record)
+        grace_s = record.wanted.grace_s
+        grace = GracePeriod(grace_s, asyncio.get_running_loop().time() + grace_s)
+        await self._terminate(handle, grace, lists_losses=False)
+        if (runtime := state.runtimes.get(record.runtime)) is not None:
+            usage.count_end(state, handle)
+            await runtime.kill(record)
+        state.journal.write(record)
+        await handle.execs.move_output_to_disk()
 
     async def _wait_for_files(self, history: Recorder, grace: GracePeriod) -> None:
         """Begin the grace period when handlers of SIGTERM can no longer change an earlier step."""

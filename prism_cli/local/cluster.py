@@ -15,7 +15,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
@@ -178,7 +178,7 @@ def port_base(settings: dict[str, Any] | None) -> int | None:
     if wanted not in (None, settings["base"]):
         raise ClusterError(
             f"PRISM_PORT_BASE={wanted}: the cluster in {RUN} uses other ports; "
-            f"unset the variable, or run `{RUNNER} down` first"
+            f"unset the variable, or first delete the cluster: {delete_command()}"
         )
     return cast("int | None", settings["base"])
 
@@ -328,27 +328,25 @@ def stop(name: str) -> None:
             time.sleep(0.02)
 
 
-def stop_all(names: list[str], *, with_sandboxes: bool = False) -> list[str]:
-    """Stop daemons concurrently, and return the error messages.
+def stop_all(names: list[str]) -> list[str]:
+    """Stop daemons concurrently, and return the error messages."""
+    for name in names:
+        print(f"  stopping {name}")
+    return _for_each(names, stop)
 
-    Args:
-        names: The daemons.
-        with_sandboxes: Whether the daemons are agents whose sandboxes must also be deleted.
-    """
+
+def _for_each(names: list[str], action: Callable[[str], None]) -> list[str]:
+    """Run an action for some daemons concurrently, and return the error messages."""
     problems = []
 
-    def stop_one(name: str) -> None:
+    def attempt(name: str) -> None:
         try:
-            stop(name)
-            if with_sandboxes:
-                delete_sandboxes(name)
+            action(name)
         except (ClusterError, OSError) as error:
             problems.append(f"{name}: {error}")
 
-    for name in names:
-        print(f"  stopping {name}" + (" and its sandboxes" if with_sandboxes else ""))
     with ThreadPoolExecutor(len(NAMES)) as threads:
-        list(threads.map(stop_one, names))
+        list(threads.map(attempt, names))
     return problems
 
 
@@ -382,18 +380,21 @@ def run(
 # ── Commands ─────────────────────────────────────────────────────────────────────────────────────
 
 
-def stop_node_group() -> None:
-    """Stop the agents that the cluster has started itself."""
+def change_node_group(verb: str) -> None:
+    """Suspend, resume or stop the agents that the cluster has started itself.
+
+    A stop deletes their data.
+    """
     names = [path.name for path in NODES.glob("*-????????")]
     if names:
-        print("  stopping the nodes of a node group")
+        print(f"  {'starting' if verb == 'resume' else 'stopping'} the nodes of a node group")
         request = {"group": "local", "options": {}, "names": names}
         done = run(
             PYTHON,
             "-P",  # do not import modules from the user's working directory
             "-m",
             "prism_control.scaling.providers.local",
-            "stop",
+            verb,
             timeout_s=START_TIMEOUT_S,
             text=json.dumps(request),
         )
@@ -401,8 +402,8 @@ def stop_node_group() -> None:
             raise ClusterError(f"node group: {done.stderr.strip()}")
 
 
-def down() -> None:
-    """Stop all daemons and delete their files. A failure to stop one does not skip the others."""
+def down(*, deletes_data: bool = False) -> None:
+    """Stop all daemons and sandboxes. A failure to stop one does not skip the others."""
     settings = read_settings()
     if settings is None:
         print("No cluster is running.")
@@ -411,21 +412,33 @@ def down() -> None:
     started = started_daemons()
     agents = [name for name in started if name.startswith("agent")]
     # Agents stop first, so that they can still report to the control nodes.
-    problems = stop_all(agents, with_sandboxes=True)
+    problems = stop_all(agents)
     problems += stop_all([name for name in started if name not in agents])
+    # Sandboxes are last. That can take so long that a leader would declare their nodes lost.
+    if agents:
+        print(f"  {'deleting' if deletes_data else 'stopping'} the sandboxes")
+    problems += _for_each(agents, delete_sandboxes if deletes_data else stop_sandboxes)
     try:
-        stop_node_group()
+        change_node_group("stop" if deletes_data else "suspend")
     except ClusterError as error:
         problems.append(str(error))
     if problems:  # The files are kept, so that the next `down` can try again.
         raise ClusterError("; ".join(problems))
-    print("  deleting the files of the cluster")
-    delete_files()
+    if deletes_data:
+        print("  deleting the files of the cluster")
+        delete_files()
+    else:
+        print(f"The cluster is down. Its data stays in {RUN}; to delete it: {delete_command()}")
 
 
 def down_command() -> str:
     """Return what to type to stop this cluster."""
     return _command("down", "PRISM_RUN_DIR")
+
+
+def delete_command() -> str:
+    """Return what to type to stop this cluster and delete its data."""
+    return _command("delete-data" if IS_CHECKOUT else "down --delete-data", "PRISM_RUN_DIR")
 
 
 def up_command(**changed: str) -> str:
@@ -440,6 +453,17 @@ def _command(verb: str, *variables: str, **changed: str) -> str:
     shown = {name: values[name] for name in variables if name in os.environ} | changed
     words += [f"{name}={shlex.quote(value)}" for name, value in shown.items()]
     return " ".join((*words, RUNNER, verb))
+
+
+def stop_sandboxes(name: str) -> None:
+    """Stop the sandboxes of a stopped agent, and keep their files.
+
+    Raises:
+        ClusterError: Some sandboxes could not be stopped.
+    """
+    done = run("prism-agent", f"--data-dir={RUN / name}", "--stop", timeout_s=PURGE_TIMEOUT_S)
+    if done.returncode:
+        raise ClusterError(f"some sandboxes were not stopped: {done.stderr.strip()}")
 
 
 def delete_sandboxes(name: str) -> None:
@@ -469,6 +493,6 @@ def processes() -> list[dict[str, Any]]:
 
 if __name__ == "__main__":
     try:
-        down()
+        down(deletes_data=sys.argv[1:] == ["--delete-data"])
     except (ClusterError, OSError) as problem:
         sys.exit(f"cluster: {problem}")

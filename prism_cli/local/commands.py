@@ -3,6 +3,9 @@
 import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout
+from typing import Annotated
+
+import typer
 
 from prism_cli.command import command
 from prism_cli.local import cluster, start
@@ -32,11 +35,23 @@ def up(settings: Settings) -> None:
     _change(settings, start.up)
 
 
-@command("down", examples=["prismctl down"])
-def down(settings: Settings) -> None:
-    """Stop the cluster of `prismctl up`, and delete its sandboxes and all its data."""
+@command("down", examples=["prismctl down", "prismctl down --delete-data"])
+def down(
+    settings: Settings,
+    delete_data: Annotated[
+        bool,
+        typer.Option(
+            "--delete-data",
+            help="Also delete its sandboxes, volumes, images, snapshots and all other data.",
+        ),
+    ] = False,
+) -> None:
+    """Stop the cluster of `prismctl up`, and its sandboxes.
+
+    All files stay. After the next `up`, the sandboxes are STOPPED: `prismctl start` starts them.
+    """
     _require_linux()
-    _change(settings, cluster.down)
+    _change(settings, lambda: cluster.down(deletes_data=delete_data))
 
 
 @command("status", examples=["prismctl status"])

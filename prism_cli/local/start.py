@@ -27,8 +27,10 @@ from prism_cli.local.cluster import (
     START_TIMEOUT_S,
     SUDO_UID,
     ClusterError,
+    change_node_group,
     check_owner,
     check_private,
+    delete_command,
     down_command,
     integer_variable,
     port_base,
@@ -261,16 +263,17 @@ def up() -> None:
         if (RUN / "settings").stat().st_uid != os.geteuid():
             # An agent with root cannot take over the sandboxes of an agent without root.
             raise ClusterError(
-                f"the cluster in {RUN} runs without root: first run `{RUNNER} down` without sudo"
+                f"the cluster in {RUN} runs without root: first delete it with its data, "
+                f"without sudo: {delete_command().removeprefix('sudo ')}"
             )
     agents = (
         integer_variable("PRISM_AGENTS", (stored_settings or {}).get("agents"), 1, AGENTS_MAX) or 2
     )
     for number in range(agents + 1, AGENTS_MAX + 1):
-        if running_pid(f"agent{number}") is not None:
+        if f"agent{number}" in started_daemons():
             raise ClusterError(
-                f"PRISM_AGENTS={agents}: agent{number} still runs; for fewer nodes, first delete "
-                f"the cluster: {down_command()}"
+                f"PRISM_AGENTS={agents}: the cluster has agent{number}; for fewer nodes, first "
+                f"delete the cluster: {delete_command()}"
             )
     ports = Ports(port_base(stored_settings))
     egress = integer_variable("PRISM_EGRESS", (stored_settings or {}).get("egress"), 0, 1) or 0
@@ -298,6 +301,9 @@ def up() -> None:
     create_secrets_key()
     if not missing:
         print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} nodes.")
+    if all(daemon in missing for daemon in all_daemons):
+        # Before the control nodes, which would remove an agent that does not run.
+        change_node_group("resume")
     # The gateway needs the token that a control node stores before it is ready.
     gateway = [daemon for daemon in all_daemons if daemon.name == "gateway"]
     timeout_s = START_TIMEOUT_S if vm == "off" else VM_START_TIMEOUT_S
@@ -419,7 +425,7 @@ def run_demo(ports: Ports) -> None:
         f"  export E2B_API_URL=http://127.0.0.1:{ports.gateway()}/e2b\n"
         f"  export E2B_SANDBOX_URL=http://127.0.0.1:{ports.gateway()}\n"
         f"  export E2B_API_KEY={key}\n"
-        f"To stop the cluster and delete its data: {down_command()}"
+        f"To stop the cluster: {down_command()}"
     )
 
 

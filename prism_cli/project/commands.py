@@ -210,13 +210,25 @@ def info(settings: Settings, name: _Name) -> None:
     write_details(settings.format, project, project.name, info_rows(project))
 
 
-@command("rm", examples=["prismctl project rm evals"])
-def rm(settings: Settings, name: _Name) -> None:
-    """Delete a project with its tokens and histories.
+@command("rm", examples=["prismctl project rm evals", "prismctl project rm evals --delete-data"])
+def rm(
+    settings: Settings,
+    name: _Name,
+    delete_data: Annotated[
+        bool,
+        typer.Option(
+            "--delete-data",
+            help="Also delete its histories, saved images, recordings, secrets and registry "
+            "logins.",
+        ),
+    ] = False,
+) -> None:
+    """Delete a project with its tokens.
 
-    It must have no sandboxes, volumes or snapshots.
+    It must have no sandboxes, volumes or snapshots. If it has other data, the command lists it and
+    fails, unless you add --delete-data.
     """
-    request = project_pb2.DeleteProjectRequest(name=name)
+    request = project_pb2.DeleteProjectRequest(name=name, delete_data=delete_data)
     call(settings, lambda stubs: stubs.projects.DeleteProject, request)
     write_removed(settings.format, [name])
 

@@ -151,7 +151,8 @@ def info_rows(
     lines += _times(sandbox)
     if spec.HasField("idle_timeout"):
         idle_s = spec.idle_timeout.ToTimedelta().total_seconds()
-        lines.append(("Idle timeout", format_duration(idle_s)))
+        action = ", then it stops" if spec.on_idle == pb.ON_IDLE_STOP else ""
+        lines.append(("Idle timeout", format_duration(idle_s) + action))
     for title, pairs in (
         ("Labels", spec.labels),
         ("Environment", spec.env),

@@ -143,7 +143,7 @@ def restore(
 @takes_options(
     flags.parameters(
         *("cpu", "memory", "env", "label", "ttl", "idle_timeout", "allow", "allow_dns", "history"),
-        *("network", "on_node_loss", "reset"),
+        *("on_idle", "volume", "network", "on_node_loss", "reset"),
     )
 )
 def fork(
@@ -170,6 +170,9 @@ def fork(
     The copies have the limits, environment, labels and network access of the original, unless
     options say otherwise. With the runtime vm, the running programs continue in each copy. That is
     not possible if the original has a volume, or uses the default image `host`.
+
+    Volumes are not copied. To let the copies write to a volume of the original, name it with
+    --volume. To leave the volumes out, use --reset volumes.
     """
     request = make_request(new_name, **given)
     client = Client(settings.client_config())

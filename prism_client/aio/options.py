@@ -36,6 +36,7 @@ _ON_NODE_LOSS: Final = {
 }
 
 
+_ON_IDLE: Final = {"delete": pb.ON_IDLE_DELETE, "stop": pb.ON_IDLE_STOP}
 _ON_PREEMPTION: Final = {
     "keep": pb.ON_PREEMPTION_UNSPECIFIED,
     "requeue": pb.ON_PREEMPTION_REQUEUE,
@@ -61,6 +62,7 @@ class StageOptions(TypedDict, total=False):
     labels: Mapping[str, str]
     ttl: float | str
     idle_timeout: float | str
+    on_idle: Literal["delete", "stop"]
     allow: Sequence[str]
     allow_dns: Sequence[str]
     downloads: str
@@ -99,7 +101,9 @@ class SandboxOptions(StageOptions, total=False):
         name: Name: up to 63 characters a-z, 0-9 and "-". By default the cluster chooses one.
         snapshot: Name of a snapshot to start from. The new sandbox gets the disk and the image of
             the snapshot. It also inherits the limits, environment, labels and network access of the
-            original sandbox, unless other options override them.
+            original sandbox, unless other options override them. It inherits no `ttl` or
+            `idle_timeout`. If the original could write to a volume, name it again in `volumes`,
+            or use `reset=["volumes"]`.
         without_memory: Take only the files of the snapshot, not its running programs.
         reset: Options that a copy does not inherit, such as ["ttl", "secrets", "env.TOKEN"].
         cpu: Limit of CPU time, in cores: 0.5, or "500m". Default: 1.
@@ -117,7 +121,9 @@ class SandboxOptions(StageOptions, total=False):
         ttl: Time to live: after it the cluster deletes the sandbox, whatever happens to this
             program. Default: never.
         idle_timeout: Time without a running command or an open port after which the cluster
-            deletes the sandbox. Default: never.
+            deletes or stops the sandbox. Default: never.
+        on_idle: What happens after `idle_timeout`: "delete", the default, or "stop", which keeps
+            the files for `start`.
         allow: Addresses that the sandbox may connect to, such as "203.0.113.0/24:443".
         allow_dns: Names that the sandbox may look up and connect to, such as "*.example.org:443".
         downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.
@@ -405,6 +411,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         },
         ttl=positive_duration("ttl", options.get("ttl")),
         idle_timeout=positive_duration("idle_timeout", options.get("idle_timeout")),
+        on_idle=_ON_IDLE.get(options.get("on_idle", ""), pb.ON_IDLE_UNSPECIFIED),
         runtime=options.get("runtime", ""),
         privileged=options.get("privileged", False),
         without_memory=options.get("without_memory", False),
@@ -524,6 +531,7 @@ def _check_types(options: SandboxOptions) -> None:
     for name in ("name", "snapshot", "runtime", "downloads", "model", "node", "near"):
         check_text(name, options.get(name) or "")
     for name, words, default in (
+        ("on_idle", _ON_IDLE, "delete"),
         ("on_node_loss", _ON_NODE_LOSS, "lost"),
         ("on_preemption", _ON_PREEMPTION, "keep"),
     ):

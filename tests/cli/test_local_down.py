@@ -1,4 +1,4 @@
-"""`prismctl down` leaves nothing in the user's settings."""
+"""`prismctl down --delete-data` leaves nothing in the user's settings."""
 
 import subprocess
 import sys
@@ -69,7 +69,7 @@ def test_the_files_of_an_interrupted_start_are_deleted(
 def test_down_with_a_region_keeps_the_local_cluster(
     monkeypatch: pytest.MonkeyPatch, inline: Run
 ) -> None:
-    monkeypatch.setattr(cluster, "down", lambda: pytest.fail("the cluster is deleted"))
+    monkeypatch.setattr(cluster, "down", lambda **_: pytest.fail("the cluster is stopped"))
     assert b"remove --region" in inline("--region", "west", "down", status=2).stderr
 
 
@@ -81,7 +81,7 @@ def test_down_succeeds_if_the_directory_is_a_link(
     (tmp_path / "disk").mkdir()
     cluster.RUN.symlink_to("disk")
     cluster.write_settings({"base": None})
-    cluster.down()
+    cluster.down(deletes_data=True)
     assert not any(cluster.RUN.iterdir())
 
 
@@ -91,7 +91,7 @@ def test_down_imports_no_module_from_the_working_directory(
     (tmp_path / "local-12345678").mkdir()
     monkeypatch.setattr(cluster, "NODES", tmp_path)
     monkeypatch.setattr(cluster, "run", run := Mock(return_value=Mock(returncode=0)))
-    cluster.stop_node_group()
+    cluster.change_node_group("stop")
     assert run.call_args.args[1:3] == ("-P", "-m")
 
 

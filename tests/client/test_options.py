@@ -25,6 +25,7 @@ OF_COMPOSE = {
     *("name", "ttl", "idle_timeout"),  # of the whole project
     *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
     *("ready_check", "ready_timeout"),  # services have `healthcheck`
+    "on_idle",  # nothing would start the commands of a stopped service again
     "stateless",  # services have no start command
     *("without_memory", "reset"),  # only for a snapshot
     *("on_node_loss", "repeat_with_network", "node", "near"),  # all services stay on one node
@@ -41,6 +42,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "env": {"A": "1"},
         "labels": {"a": "b"},
         "idle_timeout": 1,
+        "on_idle": "stop",
         "allow_dns": ["a.b:1"],
         "runtime": "gvisor",
         "secrets": ["A"],

@@ -122,7 +122,7 @@ def test_down_keeps_files_that_up_did_not_write(
         (checkout.run / "control1").mkdir()
         for name in ("control1/data", "control1.log", "notes", "notes.json", "control1.txt"):
             (checkout.run / name).write_text("{}")
-        checkout.cluster().down()
+        checkout.cluster().down(deletes_data=True)
     left = sorted(path.name for path in checkout.run.iterdir())
     # The settings are kept, so that `up` accepts the directory. It may then use other ports.
     assert left == ["control1.txt", "notes", "notes.json", "settings"]
@@ -182,12 +182,15 @@ def test_without_a_checkout_the_programs_are_beside_prismctl_and_the_data_is_the
     assert checkout.root / "opt/bin" == cluster.BIN
     assert checkout.root / ".local/state/prism-cluster" == cluster.RUN
     assert cluster.down_command() == "prismctl down"
+    assert cluster.delete_command() == "prismctl down --delete-data"
 
 
 def test_make_down_works_without_the_virtual_environment(checkout: Checkout) -> None:
     with checkout.daemon("control1") as process:
         checkout.call("make", "down")
         assert process.wait() == -signal.SIGTERM
+    assert checkout.run.exists()
+    checkout.call("make", "delete-data")
     assert not checkout.run.exists()
     assert "No cluster is running." in checkout.call("make", "down").stdout
 

@@ -184,7 +184,7 @@ async def test_only_real_changes_count_and_no_program_of_the_sandbox_is_asked(
     step = await sandbox.snapshot("step")
     assert paths(await step.diff()) == found
     assert await step.files.read("/own/new/c") == "c\n"
-    assert not await (await prism.create(snapshot=step)).diff()
+    assert not await (await prism.create(snapshot=step, reset=["volumes"])).diff()
     await sandbox.restore(step)
     await sandbox.files.write("/data/later", "text")
     assert paths(await sandbox.diff()) == (["/data/later"], [], [])

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -63,9 +64,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalDaemons]:
         files = [made.directory / name / "node" for name in agents(made)]
         node_ids = [json.loads(each.read_text())["node_id"] for each in files]
     finally:
-        down = made.run("down", "-o", "json")
+        down = made.run("down", "--delete-data", "-o", "json")
     assert down.stdout == "[]\n", down.stderr
     assert not made.directory.exists()
+    check_nothing_runs(made, node_ids)
+
+
+def check_nothing_runs(made: LocalDaemons, node_ids: list[str]) -> None:
+    """The cluster has left no process, mount or cgroup."""
     commands = [" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])]
     assert [line for line in commands if str(made.directory) in line] == []
     mounts = Path("/proc/mounts").read_text()
@@ -152,7 +158,7 @@ def test_up_restarts_the_agents_for_a_network_and_then_keeps_all_settings(
 
 def test_up_refuses_other_ports_and_ports_in_use(cluster: LocalDaemons, tmp_path: Path) -> None:
     for refused, problem in (
-        (cluster.run("up", status=1, PRISM_PORT_BASE="1024"), "run `make down` first"),
+        (cluster.run("up", status=1, PRISM_PORT_BASE="1024"), "make delete-data"),
         (
             cluster.run("up", status=1, PRISM_RUN_DIR=str(tmp_path)),
             f"port {cluster.base} (Raft of control1)",
@@ -227,3 +233,58 @@ def test_what_agents_come_back_with_is_lost_no_more(cluster: LocalDaemons) -> No
     for name, exec_id in execs.items():
         ctl(cluster, 1, "exec", name, "touch", "over")
         assert ctl(cluster, 2, "sandbox", "attach", name, exec_id.strip()) == "begun\nended\n"
+
+
+@needs.root
+def test_up_continues_with_all_files_after_down(cluster: LocalDaemons) -> None:
+    run = partial(ctl, cluster, 0)
+    options = {
+        "plain": ("--volume=data:/data",),
+        "paused": (),
+        "restored": ("--on-node-loss=restore",),
+        "rescheduled": ("--on-node-loss=reschedule",),
+    }
+    for name, flags in options.items():
+        run("create", name, *flags)
+        run("exec", name, "sh", "-c", "echo kept >/workspace/file")
+    run("exec", "plain", "sh", "-c", "echo kept >/data/file")
+    script = "trap 'echo kept >/workspace/last; exit' TERM; touch /tmp/set; sleep 600 & wait"
+    run("exec", "-d", "plain", "sh", "-c", script)
+    run("exec", "plain", "sh", "-c", "until [ -e /tmp/set ]; do sleep 0.1; done")
+    run("sandbox", "snapshot", "paused", "--name=saved")
+    run("sandbox", "pause", "paused")
+
+    cluster.run("down")
+    files = [cluster.directory / name / "node" for name in agents(cluster)]
+    check_nothing_runs(cluster, [json.loads(each.read_text())["node_id"] for each in files])
+    cluster.up()
+
+    with Prism(cluster.api) as prism:
+        for name in options:
+            sandbox = prism.connect(name)
+            wait_for(f"{name} is stopped", lambda it=sandbox: it.info().state == "STOPPED")
+            sandbox.start()
+            assert sandbox.exec("cat /workspace/file").stdout == "kept\n"
+    assert run("exec", "plain", "cat", "/data/file", "/workspace/last") == "kept\nkept\n"
+    assert run("run", "--snapshot=saved", "cat", "/workspace/file") == "kept\n"
+
+
+@needs.root
+def test_the_nodes_of_a_group_keep_their_volumes_through_down(tmp_path: Path) -> None:
+    with LocalDaemons(tmp_path / "run") as made:
+        made.prismctl("node-group", "create", "local", "--provider=local", "--min=1", "--max=1")
+        names = wait_for(
+            "the group has a node",
+            lambda: {*made.prismctl("node", "ls", "-o", "name").split()} - {"agent1"},
+        )
+        made.prismctl("create", "web", f"--node={names.pop()}", "--volume=data:/data")
+        made.prismctl("exec", "web", "sh", "-c", "echo kept | tee /data/file /workspace/file")
+        made.run("down")
+        files = made.directory.glob("nodes/*/node")
+        check_nothing_runs(made, [json.loads(each.read_text())["node_id"] for each in files])
+        made.up()
+        with Prism(made.api) as prism:
+            web = prism.connect("web")
+            wait_for("it is stopped", lambda: web.info().state == "STOPPED")
+            web.start()
+            assert web.exec("cat /data/file /workspace/file").stdout == "kept\nkept\n"

@@ -11,6 +11,7 @@ from mcp_types import ImageContent, TextContent
 
 from tests.rigs import programs
 from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -120,3 +121,22 @@ async def work(client: Client) -> None:
 
     await model.use("delete_sandbox")
     assert "there is no sandbox" in await model.use("run_command", command="true")
+
+
+async def test_an_idle_sandbox_stops_and_the_next_calls_start_it(project: Project) -> None:
+    environment = programs.environment() | project.variables
+    server = StdioServerParameters(
+        command=sys.executable, args=["-m", "prism_cli", "mcp"], env=environment
+    )
+    async with Client(stdio_client(server)) as client, project.client() as prism:
+        model = Model(client)
+        model.sandbox = (await model.use("create_sandbox", idle_minutes=0.1)).split()[2]
+        assert (await model.use("write_file", path="/workspace/a", content="kept")).endswith("a.")
+        sandbox = await prism.connect(model.sandbox)
+        await until_result(sandbox.info, lambda it: it.state == "STOPPED")
+        assert (await sandbox.info()).reason == "IDLE_TIMEOUT"
+        texts = await asyncio.gather(*(model.use("read_file", path="a") for _ in range(3)))
+        assert [text.splitlines()[-1] for text in texts] == ["kept"] * 3
+        assert any("its programs have ended" in text for text in texts)
+        await until_result(sandbox.info, lambda it: it.state == "STOPPED")
+        assert await model.use("delete_sandbox") == f"Deleted sandbox {model.sandbox}."

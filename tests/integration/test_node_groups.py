@@ -95,7 +95,7 @@ async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_onl
                 for command in ("node-group rm cpu", f"node rm {name}"):
                     assert data in run(command, status=1)
                 node.call("UpdateNodeGroup", group=group)
-                async with prism.create(snapshot="ready") as later:
+                async with prism.create(snapshot="ready", volumes={"data": "/data"}) as later:
                     assert await later.files.read("/data/f") == "kept"
                 assert data in run(f"node drain {name}")
                 node.call("UpdateNodeGroup", group={**group, "nodes_max": 0})

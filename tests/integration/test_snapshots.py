@@ -10,7 +10,7 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError
-from prism_contract.image_names import forked_from
+from prism_contract.image_names import forked_from, step_name
 from tests import needs
 from tests.rigs.image_builder import busybox_image
 from tests.rigs.registry import Registry
@@ -129,3 +129,62 @@ async def test_other_nodes_get_committed_images_from_the_node_that_made_them(
         lambda: len(project.call("GetImage", image=made).copies) == 2,
     )
     await prism.snapshots.delete("of-made")
+
+
+async def test_only_forks_inherit_the_end_of_the_original(
+    prism: AsyncPrism, project: Project
+) -> None:
+    def lifetime(name: str) -> set[str]:
+        spec = project.call("GetSandbox", sandbox=name).spec
+        return {field.name for field, _ in spec.ListFields()} & {"ttl", "idle_timeout", "on_idle"}
+
+    original = await prism.create(ttl="1h", idle_timeout="1h", on_idle="stop", history="1h")
+    await original.exec("touch /workspace/file")
+    step = (await original.exec("true")).step
+    assert step is not None
+    for number, snapshot in enumerate((await original.snapshot(), step_name(original.id, step))):
+        assert not lifetime((await prism.create(snapshot=snapshot)).id)
+        project.run(f"create copy{number} --snapshot {snapshot}")
+        assert not lifetime(f"copy{number}")
+    (fork,) = await original.fork()
+    assert lifetime(fork.id) == {"ttl", "idle_timeout", "on_idle"}
+    (fork,) = await original.fork(reset=["idle_timeout"])
+    assert lifetime(fork.id) == {"ttl"}
+
+
+@needs.root
+async def test_a_copy_writes_to_a_volume_only_if_the_caller_names_it(
+    prism: AsyncPrism, project: Project
+) -> None:
+    original = await prism.create(volumes={"data": "/data"})
+    await original.exec("echo original >/data/file", check=True)
+    snapshot = await original.snapshot()
+    refusal = "would write to the original's volume data"
+    with pytest.raises(PrismError, match=refusal):
+        await original.fork()
+    with pytest.raises(PrismError, match=refusal):
+        await prism.create(snapshot=snapshot)
+    for line in (f"sandbox fork {original.name}", f"create --snapshot {snapshot}"):
+        assert refusal in " ".join(project.run(line, status=2).split())
+        project.run(f"{line} --volume data:/data")
+    (without,) = await original.fork(reset=["volumes"])
+    assert (await without.exec("cat /data/file")).exit_code
+    (reader,) = await original.fork(volumes={"data": "/data:ro"})
+    (of_reader,) = await reader.fork()
+    assert (await of_reader.exec("cat /data/file; echo no >/data/file")).stdout == "original\n"
+    (writer,) = await original.fork(volumes={"data": "/data"})
+    await writer.exec("echo shared >>/data/file", check=True)
+    assert await original.files.read("/data/file") == "original\nshared\n"
+
+
+async def test_a_project_with_data_is_removed_only_on_request(project: Project) -> None:
+    name = f"{project.name}-data"
+    project.run(f"project create {name}")
+    other = Project(project.cluster, name)
+    other.call("CreateSecret", name="KEY", value=b"value")
+    async with other.client() as prism, prism.create(history="7d") as sandbox:
+        await sandbox.exec("true")
+    refusal = " ".join(project.run(f"project rm {name}", status=1).split())
+    assert "would be lost: 1 history, 1 secret." in refusal
+    assert other.run("history ls -o name")
+    assert project.run(f"project rm {name} --delete-data") == f"{name}\n"

@@ -45,14 +45,14 @@ async def test_prismctl_creates_shares_and_removes_volumes(
     await until(lambda: not any(map(files_of, project.cluster.agents.values())))
 
 
-async def test_forks_use_the_same_volumes_and_a_node_cleans_up_when_it_returns(
+async def test_forks_can_share_volumes_and_a_node_cleans_up_when_it_returns(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         prism = cluster.prism
         async with prism.create(volumes={"shared": "/shared", "other": "/o:ro"}) as first:
             await first.files.write("/shared/f", "1")
-            (fork,) = await first.fork(1)
+            (fork,) = await first.fork(1, volumes={"shared": "/shared"})
             assert await fork.files.read("/shared/f") == "1"
             await fork.files.write("/shared/f", "2")
             assert await first.files.read("/shared/f") == "2"

@@ -64,7 +64,7 @@ with_wheels() { # with_wheels USER PYTHON
   as "$1" "$2" -m venv prism
   install_wheels "$1"
   use "$1" install_wheels "$1" --force-reinstall --no-deps
-  as "$1" prismctl down
+  as "$1" prismctl down --delete-data
   as "$1" rm -r prism
   check_traces
 }
@@ -88,7 +88,7 @@ else
   use root apt-get install -q -y --reinstall /prism.deb
   said=$(as root PRISM_VM=emulation prismctl up 2>&1) && fail "there is no QEMU"
   echo "$said" | grep 'apt install qemu-system-x86' || fail "$said"
-  as root prismctl down
+  as root prismctl down --delete-data
 
   step "the package, with systemd"
   systemctl enable --now prismd prism-agent prism-gateway

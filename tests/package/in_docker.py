@@ -42,7 +42,7 @@ def _build(docker: Docker, package: str) -> None:
 
 
 def _passes(docker: Docker, flags: str, script: str, expected: str) -> bool:
-    script = f"exec 2>&1; {script}; status=$?; prismctl down && exit $status"
+    script = f"exec 2>&1; {script}; status=$?; prismctl down --delete-data && exit $status"
     done = docker.run("run", *_OPTIONS.split(), *flags.split(), "prism", "sh", "-c", script)
     output = (done.stdout + done.stderr).decode()
     has_passed = done.returncode == 0 and expected in " ".join(output.split())

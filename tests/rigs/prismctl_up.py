@@ -111,7 +111,9 @@ class LocalDaemons:
         if self._logs:
             for log in self.directory.glob("*.log"):
                 shutil.copy(log, self._logs)
-        self.run("down")
+        # In release 0.1.0, `down` has no such flag, and always deletes.
+        has_flag = self.installation == CHECKOUT or "--delete-data" in self.run("down", "-h").stdout
+        self.run("down", *["--delete-data"] * has_flag)
 
     def pid(self, name: str) -> int:
         """Return the process id of a daemon, such as control1, agent1 or gateway."""

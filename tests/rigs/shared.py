@@ -221,7 +221,7 @@ class SharedDaemons:
             self._check_daemons(project.cluster)
             project.clear()
             if project.name != DEFAULT:
-                project.call("DeleteProject", name=project.name)
+                project.call("DeleteProject", name=project.name, delete_data=True)
             self._check_logs()
         except BaseException:
             for log in self._checked_bytes:

@@ -237,6 +237,19 @@ FLAGS: Final = (
         ],
     ),
     Flag(
+        "on_idle",
+        "spec.on_idle",
+        Annotated[
+            Literal["delete", "stop"] | None,
+            typer.Option(
+                "--on-idle",
+                help="What to do after --idle-timeout: delete the sandbox, or stop it and keep its "
+                "files.  [default: delete]",
+            ),
+        ],
+        in_run=False,
+    ),
+    Flag(
         "public_port",
         "spec.labels",
         Annotated[

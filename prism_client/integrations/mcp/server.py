@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from prism_client.aio.connection import Connection
-from prism_client.integrations.mcp.tools import Expose, Tools
+from prism_client.integrations.mcp.tools import Expose, Tools, notes
 from prism_contract import __version__
 from prism_contract.errors import PrismError
 from prism_contract.names import shorten
@@ -114,13 +114,18 @@ def create_server(connect: Callable[[], Connection], expose: Expose) -> MCPServe
 
 
 def _with_messages(tool: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """Wrap a tool so that the model sees why Prism refused a call."""
+    """Wrap a tool so that the model sees why Prism refused a call, and the call's notes."""
 
     @functools.wraps(tool)
     async def call(*args: Any, **options: Any) -> Any:
+        told: list[str] = []
+        notes.set(told)
         try:
-            return await tool(*args, **options)
+            result = await tool(*args, **options)
         except PrismError as error:
-            raise ToolError(error.message) from error
+            raise ToolError("\n".join((*told, error.message))) from error
+        except ToolError as error:
+            raise ToolError("\n".join((*told, str(error)))) from None
+        return "\n".join((*told, result)) if isinstance(result, str) else [*told, result]
 
     return call

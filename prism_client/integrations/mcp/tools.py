@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from typing import Annotated, Final, Literal
 from weakref import WeakValueDictionary
 
@@ -23,8 +24,10 @@ from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
+from prism_client.aio.watching import wait_until
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
+from prism_contract.errors import WrongStateError
 
 #: Returns the address at which a port of a sandbox can be reached.
 Expose = Callable[[Connection, pb.Sandbox, int], Awaitable[str]]
@@ -65,6 +68,14 @@ _INTERPRETERS: Final = {
     "ruby": ("ruby", ["-"], "-e"),
     "perl": ("perl", ["-"], "-e"),
 }
+
+_WOKEN: Final = (
+    "[The sandbox had stopped because it was idle, and was started again. It has its files, but "
+    "its programs have ended, and shell sessions may have lost their directory and variables.]"
+)
+
+#: What the model must learn besides the result of the current call.
+notes: Final[ContextVar[list[str]]] = ContextVar("notes")
 
 SandboxName = Annotated[str, Field(description="Name from create_sandbox")]
 FilePath = Annotated[
@@ -113,7 +124,7 @@ class Tools:
             ),
         ] = None,
         idle_minutes: Annotated[
-            float, Field(gt=0, description="Delete the sandbox after this time without a command")
+            float, Field(gt=0, description="Stop its programs after this time without a command")
         ] = 60,
         start_command: Annotated[
             list[str] | None, Field(description="A server that also starts after each restore")
@@ -134,6 +145,7 @@ class Tools:
             "cpu": cpu,
             "allow_dns": allow_network or (),
             "idle_timeout": idle_minutes * 60,
+            "on_idle": "stop",
             "labels": _LABELS,
             "start_timeout": _START_SECONDS,
         }
@@ -160,7 +172,7 @@ class Tools:
 
     async def delete_sandbox(self, sandbox: SandboxName) -> str:
         """Delete a sandbox with all its files and programs."""
-        await (await self._find(sandbox)).delete()
+        await AsyncSandbox(*await self._look_up(sandbox)).delete()
         return f"Deleted sandbox {sandbox}."
 
     async def snapshot_sandbox(
@@ -393,6 +405,14 @@ class Tools:
         return AsyncSandbox(*await self._locate(sandbox))
 
     async def _locate(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
+        """Find a sandbox, and start it if it has stopped because it was idle."""
+        connection, record = await self._look_up(sandbox)
+        if record.reason == "IDLE_TIMEOUT" and record.spec.on_idle == pb.ON_IDLE_STOP:
+            record = await _wake(connection.to(record), record)
+            notes.get([]).append(_WOKEN)
+        return connection, record
+
+    async def _look_up(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
         try:
             return await find_sandbox(self._connect(), sandbox)
         except NotFoundError as error:
@@ -400,6 +420,21 @@ class Tools:
             if error.cause not in ("", REQUESTED):
                 text = error.message.removeprefix("sandbox: ")
             raise ToolError(f"{text}. See list_sandboxes, or create a new one") from None
+
+
+async def _wake(connection: Connection, record: pb.Sandbox) -> pb.Sandbox:
+    """Start a sandbox that is stopped or stopping. Parallel calls may do this at the same time."""
+    epoch = record.epoch
+    stopped = pb.SANDBOX_STATE_STOPPED
+    record = await wait_until(connection, record, stopped, is_enough=lambda it: it.epoch > epoch)
+    request = pb.StartSandboxRequest(sandbox=record.id)
+    try:
+        record = await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
+    except WrongStateError:
+        _, record = await find_sandbox(connection, record.id)
+        if record.epoch == epoch:
+            raise
+    return await wait_until(connection, record, pb.SANDBOX_STATE_READY)
 
 
 async def _read_patch(connection: Connection, sandbox_id: str, path: str) -> list[str]:

@@ -1,5 +1,6 @@
 """ProjectService: projects, which cannot see each other, and their quotas."""
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -157,6 +158,8 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             await wait_for_pending_deletes(self._api, users, left_s)
             # Check this last, because a snapshot may have been completed during the wait.
             _check_no_snapshots(self._api.machine(), command.name)
+            if not request.delete_data:
+                _check_no_data(self._api.machine(), command.name)
             if project := self._api.machine().project(command.name):
                 check_older_than_call(f"project {project.name}", project.create_ms)
             await commit(self._api, command, request.ByteSize())
@@ -232,6 +235,36 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
     if snapshots := snapshots | set(map(unknown_name, unknown_snapshots(machine, owner))):
         names = ", ".join(sorted(key.removeprefix(prefix) for key in snapshots)[:_NAMED_MAX])
         raise WrongStateError(f"project {project!r} has snapshots: remove {names} first")
+
+
+def _check_no_data(machine: Machine, project: str) -> None:
+    """Check that the deletion of a project would lose nothing but its tokens and settings.
+
+    Raises:
+        WrongStateError: The project has data. The message lists it.
+    """
+    row = machine.project(project)
+    used = machine.used_by_project(project)
+    if row is None or row.region or used.sandboxes or used.volumes:
+        return  # the state machine refuses the command, and names what must be done first
+    owner = image_owner(machine, project)
+    archived = sum(part.remaining for part in machine.histories.archive.of_owner(owner))
+    saved = {(it.kind, it.name) for it in machine.catalogue.of_owner(owner) if it.is_named}
+    kinds = Counter(kind for kind, _ in saved)
+    secrets = sum(it.name.startswith(f"{project}/") for it in machine.secrets())
+    logins = machine.logins_by_project().get(project, ())
+    counts = (
+        (len(machine.histories.of_owner(owner)) + archived, "history", "histories"),
+        (kinds[Kind.IMAGE], "saved image", "saved images"),
+        (kinds[Kind.RECORDING], "recording", "recordings"),
+        (secrets, "secret", "secrets"),
+        (len(logins), "registry login", "registry logins"),
+    )
+    if lost := [f"{count} {one if count == 1 else many}" for count, one, many in counts if count]:
+        raise WrongStateError(
+            f"project {project!r} has data that would be lost: {', '.join(lost)}. To delete it "
+            f"too, set delete_data: prismctl project rm --delete-data {project}"
+        )
 
 
 def _is_operator() -> bool:

@@ -44,6 +44,8 @@ COMMAND_BYTES: Final = 128
 _SPECS_MAX: Final = 64
 #: Retention of the history of a sandbox that has one only to recover from a node loss.
 _RESTORE_HISTORY_MS: Final = 3_600_000
+#: The first command version whose control nodes know `on_idle`.
+_ON_IDLE_VERSION: Final = 3
 _CHANGES_OF_STATE: Final = (
     commands.RestoreSandbox,
     commands.StartSandbox,
@@ -117,6 +119,12 @@ def _complete_spec(
     spec: Spec, request: sandbox_pb2.CreateSandboxRequest, project: str, machine: Machine | None
 ) -> Spec:
     """Return the spec of a request with its project, its defaults, its snapshot and its node."""
+    if request.spec.on_idle and machine is not None and machine.command_version < _ON_IDLE_VERSION:
+        raise WrongStateError(
+            "spec.on_idle: not all control nodes have reported a release with this option: finish "
+            "the upgrade first",
+            field="spec.on_idle",
+        )
     if project and spec.private is not None:
         private = replace(spec.private, name=full_name(spec.private.name))
         spec = replace(spec, private=private)

@@ -243,6 +243,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         ),
         env=names.validate_env(proto.env, "spec.env"),
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
+        on_idle=_check_on_idle(proto),
         start_command=_check_start_command(proto, image),
         parent=_check_parent(proto.parent) if proto.HasField("parent") else None,
         history_output_bytes=_check_history_output(proto),
@@ -251,6 +252,16 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         mounts=_check_mounts(proto, "spec.mounts"),
         without_memory=proto.without_memory,
     )
+
+
+def _check_on_idle(proto: sandbox_pb2.SandboxSpec) -> "sandbox_pb2.OnIdle.ValueType":
+    if proto.on_idle not in sandbox_pb2.OnIdle.values():
+        raise InvalidArgumentError(
+            f"spec.on_idle: must be DELETE or STOP, not {proto.on_idle}", field="spec.on_idle"
+        )
+    if proto.on_idle and not proto.HasField("idle_timeout"):
+        raise InvalidArgumentError("spec.on_idle: give an idle timeout too", field="spec.on_idle")
+    return proto.on_idle
 
 
 def _check_history_output(proto: sandbox_pb2.SandboxSpec) -> int | None:

@@ -41,6 +41,10 @@ def without_owners(snapshot: pb.Snapshot) -> pb.Snapshot:
     snapshot.parent = plain_name(snapshot.parent)
     snapshot.image = without_owner(snapshot.image)
     if snapshot.HasField("spec"):
+        # A sandbox from a snapshot must not end at a time that was chosen for the original.
+        snapshot.spec.ClearField("ttl")
+        snapshot.spec.ClearField("idle_timeout")
+        snapshot.spec.ClearField("on_idle")
         snapshot.spec.image = without_owner(snapshot.spec.image)
         snapshot.spec.downloads = without_owner(snapshot.spec.downloads)
         for use in snapshot.spec.secrets:

@@ -25,6 +25,8 @@ _OPTIONS: Final = (
 )  # fmt: skip
 #: A stop fails if the agent still runs this long after SIGTERM.
 _STOP_TIMEOUT_S: Final = 30.0
+#: File in the directory of an agent with its command line.
+_COMMAND: Final = "command.json"
 _AGENT: Final = (sys.executable, "-P", "-c", "from prism_agent.main import main; main()")
 
 
@@ -65,6 +67,12 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
         *(f"--tls-{kind}={directory}/{kind}.pem" for kind in files),
         *(f"--{key.replace('_', '-')}={value}" for key, value in options.items()),
     )
+    (directory / _COMMAND).write_text(json.dumps(agent), encoding="ascii")
+    _run_agent(directory, boot_s)
+
+
+def _run_agent(directory: Path, boot_s: float) -> None:
+    agent = json.loads((directory / _COMMAND).read_bytes())
     script = ("sh", "-c", 'sleep "$0"; exec "$@"', str(boot_s), *agent)
     flags = {name: value for name, value in os.environ.items() if name.startswith("PRISM_")}
     flags.pop("PRISM_TOKEN", None)
@@ -84,26 +92,44 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
 def _stop(directory: Path) -> None:
     if not directory.exists():
         return
+    _end(directory, signal.SIGTERM, "--purge")
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+def _suspend(directory: Path) -> None:
+    """End an agent and its sandboxes, and keep all files, as if its machine was turned off."""
+    _end(directory, signal.SIGKILL, "--stop")  # after SIGTERM, it would delete its sandboxes
+
+
+def _resume(directory: Path) -> None:
+    if not _pid(directory) and (directory / _COMMAND).exists():
+        _run_agent(directory, 0)
+
+
+def _end(directory: Path, number: signal.Signals, flag: str) -> None:
+    """End an agent with a signal, and then its sandboxes with a flag of prism-agent."""
     if pid := _pid(directory):
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, number)
     end = time.monotonic() + _STOP_TIMEOUT_S
     while _pid(directory):
         if time.monotonic() > end:
             raise SystemExit(f"agent {directory.name} does not end")
         time.sleep(0.05)
     # An agent that was killed has left its sandboxes.
-    purge = (*_AGENT, f"--data-dir={directory}", "--purge")
+    purge = (*_AGENT, f"--data-dir={directory}", flag)
     with (directory / "log").open("ab") as log:
         if subprocess.call(purge, stdin=subprocess.DEVNULL, stdout=log, stderr=log):  # noqa: S603
             # Without its directory, the next attempt could not find them.
             raise SystemExit(
                 f"agent {directory.name} may have left sandboxes: {_log_tail(directory)}"
             )
-    shutil.rmtree(directory, ignore_errors=True)
 
 
 def main() -> None:
-    """Carry out a command of `prism_control.scaling.provider`."""
+    """Carry out a command of `prism_control.scaling.provider`.
+
+    `prismctl down` and `up` also use the commands `suspend` and `resume`.
+    """
     given = json.load(sys.stdin)
     check_options(given["options"], _OPTIONS, ())
     if not os.environ.get(_DIRECTORY):
@@ -120,7 +146,10 @@ def main() -> None:
                 print(f"{each.name} ended\n! prism-agent {each.name} has ended: {_log_tail(each)}")
         return
     for name in given["names"]:
-        (_start(parent / name, given) if sys.argv[1] == "start" else _stop(parent / name))
+        if sys.argv[1] == "start":
+            _start(parent / name, given)
+        else:
+            {"stop": _stop, "suspend": _suspend, "resume": _resume}[sys.argv[1]](parent / name)
 
 
 if __name__ == "__main__":

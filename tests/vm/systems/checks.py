@@ -60,7 +60,7 @@ def check_limits(prism: Prism) -> None:
 
 
 def check_restart(prism: Prism) -> None:
-    """A new agent finds the cgroups of the old one. The sandbox is left for `make down`."""
+    """A new agent finds the cgroups of the old one. The sandbox is left for `make delete-data`."""
     sandbox = prism.create(memory="64Mi")
     sandbox.pause()
     _kill_agent_of(sandbox)

@@ -31,7 +31,7 @@ refuses() {
 
 # If the part fails, shows the logs and stops the cluster.
 with_logs() {
-  trap '[ $? -eq 0 ] || { sudo sh -c "tail -n 15 .run/agent?.log"; make -s down || sudo make -s down; }' EXIT
+  trap '[ $? -eq 0 ] || { sudo sh -c "tail -n 15 .run/agent?.log"; make -s delete-data || sudo make -s delete-data; }' EXIT
 }
 
 # ── the parts ──
@@ -45,7 +45,7 @@ use_without_root() {
   export PRISM_AGENTS=1
   make -s up
   check readme rollouts gateway limits restart
-  make -s down
+  make -s delete-data
   # A scope ends with its last process.
   timeout 60 sh -c 'while systemctl --user list-units "prism-*" | grep -q scope; do sleep 1; done'
 }
@@ -59,7 +59,7 @@ use_with_sudo() {
   sudo PRISM_AGENTS=1 make -s up
   make -s status
   check readme rollouts gateway limits gvisor image
-  sudo make -s down
+  sudo make -s delete-data
   find "$HOME" ! -user user -print | { ! grep .; }
   [ ! -e "$HOME/.config/prism" ]
 }

@@ -89,12 +89,15 @@ export function ProjectsPage() {
       {removed && (
         <Dialog
           title={`Delete the project ${removed.name}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
-          onSubmit={async () => {
-            await remove(`/v1/projects/${encodeSegment(removed.name)}`);
+          onSubmit={async (form) => {
+            await remove(`/v1/projects/${encodeSegment(removed.name)}`, { delete_data: form.has("data") ? "true" : "" });
             reload();
           }}
         >
-          <p>Its tokens, secrets, histories and saved images are deleted with it. It must have no sandboxes, volumes or snapshots.</p>
+          <p>Its tokens are deleted with it. It must have no sandboxes, volumes or snapshots.</p>
+          <label class="check">
+            <input type="checkbox" name="data" /> Also delete its histories, saved images, recordings, secrets and registry logins
+          </label>
         </Dialog>
       )}
     </>

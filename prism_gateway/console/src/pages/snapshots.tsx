@@ -4,7 +4,7 @@ import { get, getAll, link, encodeSegment, remove } from "../api";
 import { useList } from "../cluster";
 import { ago, bytes, dateTime, until } from "../format";
 import { useRole } from "../roles";
-import { createCopy } from "../sandbox/actions";
+import { createCopy, ShareVolumes } from "../sandbox/actions";
 import { Changes } from "../sandbox/changes";
 import type { Route } from "../state";
 import type { SandboxSpec } from "../types";
@@ -99,13 +99,14 @@ function Snapshots() {
           title={`New sandbox from ${open.name}`} action="Create" onClose={close}
           onSubmit={async (form, signal) => {
             const { spec } = await get<{ spec: SandboxSpec }>(`/v1/snapshots/${encodeSegment(open.name)}`);
-            const sandbox = await createCopy(spec, String(form.get("name")));
+            const sandbox = await createCopy(spec, String(form.get("name")), form.has("share"));
             if (!signal.aborted) location.hash = link(`sandboxes/${sandbox.id}`);
           }}
         >
           <Field label="Name" hint="If empty, Prism chooses one.">
             {(id) => <input id={id} name="name" maxLength={63} autocomplete="off" autofocus />}
           </Field>
+          <ShareVolumes />
         </Dialog>
       ))}
     </>

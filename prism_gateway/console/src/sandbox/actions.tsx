@@ -8,6 +8,7 @@ import { Dialog, Field, Menu } from "../ui";
 
 const NAME = "[a-z0-9]([a-z0-9\\-]{0,61}[a-z0-9])?";
 const NAME_HINT = "a-z, 0-9 and “-”. If empty, Prism chooses one.";
+const SHARE = "Share the volumes of the original";
 
 type Open = "delete" | "snapshot" | "restore" | "fork";
 
@@ -84,7 +85,8 @@ export function SandboxActions({ sandbox, isShort, onChange }: {
  * Creates a sandbox with the spec of a snapshot, by the rules of `inherit` in prism_contract/specs.py. It inherits
  * neither the original's public ports nor its node, which may be gone.
  */
-export async function createCopy(spec: SandboxSpec, name: string): Promise<Sandbox> {
+export async function createCopy(spec: SandboxSpec, name: string, sharesVolumes = false): Promise<Sandbox> {
+  if (!sharesVolumes) refuseWritableVolumes(spec.volumes);
   const { onNodeLoss, unprotectedReason, ...kept } = spec;
   const copied = {
     ...kept,
@@ -94,6 +96,16 @@ export async function createCopy(spec: SandboxSpec, name: string): Promise<Sandb
   };
   const body = { name, spec: copied };
   return (await request("POST", address("/v1/sandboxes", inRegion(chosenRegion())), body)).json();
+}
+
+/** Volumes are not copied, so the user must agree before a copy can change the original's files. */
+function refuseWritableVolumes(volumes: SandboxSpec["volumes"]): void {
+  const written = volumes?.find((mount) => !mount.readOnly);
+  if (written) throw new Error(`The copy would write to the original's volume ${written.name}. Choose “${SHARE}” to allow this.`);
+}
+
+export function ShareVolumes() {
+  return <label class="check"><input type="checkbox" name="share" /> {SHARE}</label>;
 }
 
 function Snapshot({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
@@ -114,12 +126,14 @@ function Snapshot({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void 
 }
 
 function Fork({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
+  const volumes = sandbox.spec?.volumes;
   return (
     <Dialog
       title={`Fork ${sandbox.name}`} action="Fork" onClose={onClose}
       onSubmit={async (form, signal) => {
+        if (!form.has("share")) refuseWritableVolumes(volumes);
         const { sandboxes: [copy] } = await post<{ sandboxes: [Sandbox] }>(
-          `${sandboxPath(sandbox)}:fork`, { name: form.get("name") },
+          `${sandboxPath(sandbox)}:fork`, { name: form.get("name"), spec: form.has("share") ? { volumes } : undefined },
         );
         if (!signal.aborted) location.hash = link(`sandboxes/${copy.id}`);
       }}
@@ -128,6 +142,7 @@ function Fork({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
       <Field label="Name of the new sandbox" hint={NAME_HINT}>
         {(id) => <input id={id} name="name" pattern={NAME} autocomplete="off" />}
       </Field>
+      {volumes?.some((mount) => !mount.readOnly) && <ShareVolumes />}
     </Dialog>
   );
 }

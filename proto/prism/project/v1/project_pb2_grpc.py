@@ -89,7 +89,8 @@ class ProjectServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteProject(self, request, context):
-        """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes.
+        """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes, volumes or snapshots,
+        and while it has other data, unless `delete_data` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

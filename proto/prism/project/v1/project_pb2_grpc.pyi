@@ -49,7 +49,9 @@ class ProjectServiceStub:
     ListUsage: _grpc.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]
     """Returns the resource usage of projects for each day, ordered by day and project."""
     DeleteProject: _grpc.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]
-    """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes."""
+    """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes, volumes or snapshots,
+    and while it has other data, unless `delete_data` is set.
+    """
 
 @_typing.type_check_only
 class ProjectServiceAsyncStub(ProjectServiceStub):
@@ -67,7 +69,9 @@ class ProjectServiceAsyncStub(ProjectServiceStub):
     ListUsage: _aio.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]  # type: ignore[assignment]
     """Returns the resource usage of projects for each day, ordered by day and project."""
     DeleteProject: _aio.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes."""
+    """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes, volumes or snapshots,
+    and while it has other data, unless `delete_data` is set.
+    """
 
 class ProjectServiceServicer(metaclass=_abc_1.ABCMeta):
     """Manages projects."""
@@ -118,6 +122,8 @@ class ProjectServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _project_pb2.DeleteProjectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes."""
+        """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes, volumes or snapshots,
+        and while it has other data, unless `delete_data` is set.
+        """
 
 def add_ProjectServiceServicer_to_server(servicer: ProjectServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -216,6 +216,34 @@ ON_PREEMPTION_DELETE: OnPreemption.ValueType  # 3
 """The sandbox is deleted."""
 Global___OnPreemption: _TypeAlias = OnPreemption  # noqa: Y015
 
+class _OnIdle:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OnIdleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnIdle.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ON_IDLE_UNSPECIFIED: _OnIdle.ValueType  # 0
+    """Same as ON_IDLE_DELETE."""
+    ON_IDLE_DELETE: _OnIdle.ValueType  # 1
+    """The sandbox is deleted with its files."""
+    ON_IDLE_STOP: _OnIdle.ValueType  # 2
+    """The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files, and StartSandbox
+    starts it again.
+    """
+
+class OnIdle(_OnIdle, metaclass=_OnIdleEnumTypeWrapper):
+    """What happens to a sandbox after its `idle_timeout`."""
+
+ON_IDLE_UNSPECIFIED: OnIdle.ValueType  # 0
+"""Same as ON_IDLE_DELETE."""
+ON_IDLE_DELETE: OnIdle.ValueType  # 1
+"""The sandbox is deleted with its files."""
+ON_IDLE_STOP: OnIdle.ValueType  # 2
+"""The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files, and StartSandbox
+starts it again.
+"""
+Global___OnIdle: _TypeAlias = OnIdle  # noqa: Y015
+
 class _Consistency:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1107,6 +1135,7 @@ class SandboxSpec(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
+    ON_IDLE_FIELD_NUMBER: _builtins.int
     RUNTIME_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
     DEFAULT_ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
@@ -1137,6 +1166,8 @@ class SandboxSpec(_message.Message):
     gives the progress. The default "host" uses the system directories of the node.
     "snapshot://NAME" starts from a snapshot (prism.snapshot.v1): from its disk, and its image.
     """
+    on_idle: Global___OnIdle.ValueType
+    """What happens after the `idle_timeout`."""
     runtime: _builtins.str
     """Runtime that isolates the sandbox, such as "gvisor". If empty, the node uses its first runtime
     that has all capabilities that the sandbox needs. A runtime named here is never replaced.
@@ -1211,7 +1242,7 @@ class SandboxSpec(_message.Message):
 
     @_builtins.property
     def idle_timeout(self) -> _duration_pb2.Duration:
-        """Time without a running command or an open port connection after which the sandbox is deleted.
+        """Time without a running command or an open port connection after which `on_idle` happens.
         Does not apply to a PAUSED sandbox. If not set, there is no such limit.
         """
 
@@ -1287,6 +1318,7 @@ class SandboxSpec(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         ttl: _duration_pb2.Duration | None = ...,
         idle_timeout: _duration_pb2.Duration | None = ...,
+        on_idle: Global___OnIdle.ValueType = ...,
         runtime: _builtins.str = ...,
         on_node_loss: Global___OnNodeLoss.ValueType = ...,
         default_on_node_loss: Global___OnNodeLoss.ValueType = ...,
@@ -1313,7 +1345,7 @@ class SandboxSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_idle", b"on_idle", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015

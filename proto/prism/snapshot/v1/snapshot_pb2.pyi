@@ -251,7 +251,8 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
-        """The spec for a sandbox like the original, which starts from the snapshot. Not set by
+        """The spec for a sandbox like the original, which starts from the snapshot. It has no `ttl`,
+        `idle_timeout` or `on_idle`. Its `volumes` are those of the original, and not copies. Not set by
         ListSnapshots.
         """
 
