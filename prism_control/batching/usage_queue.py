@@ -13,16 +13,14 @@ USAGE_INTERVAL_S: Final = 60.0
 _TOTALS_MAX: Final = 1000
 #: Totals whose ledger has a longer id are ignored.
 _TEXT_LENGTH_MAX: Final = 64
-#: The maximum number of waiting totals (about 40 MB). Further totals are ignored, which loses
-#: nothing, because a later total includes them.
-_WAITING_MAX: Final = 100_000
 
 
 class UsageQueue:
     """The latest totals of each node that are not recorded yet.
 
     Totals only grow, so the latest ones include those before. The queue of a new leader is empty:
-    the nodes report all totals at the beginning of a session.
+    the nodes report all totals at the beginning of a session. It has at most one total for each
+    node and project.
     """
 
     def __init__(self) -> None:
@@ -41,8 +39,7 @@ class UsageQueue:
                 memory_limit_mib_s=total.memory_limit_mib_seconds,
             )
             key = node_id, total.project
-            has_room = key in self._waiting or len(self._waiting) < _WAITING_MAX
-            if has_room and len(ledger_id) <= _TEXT_LENGTH_MAX and _is_valid(used):
+            if len(ledger_id) <= _TEXT_LENGTH_MAX and _is_valid(used):
                 self._waiting[key] = NodeTotals(*key, ledger_id, used)
 
     def take(self) -> tuple[NodeTotals, ...]:

@@ -163,7 +163,9 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,
     ReencryptSecret: secret_handlers.reencrypt,
-    RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
+    RecordUsage: lambda tables, item: tables.usage.record(
+        item, tables.now_ms, tables.command_version
+    ),
 }
 #: By type of command or event: the list of the API that changes; see `Machine.list_changes`.
 CHANGED_LIST_BY_TYPE: Final[dict[type, str]] = {

@@ -21,10 +21,12 @@ from prism_daemon_base.limit_use import LimitUse
 
 #: Days that are kept: a year and a month, for yearly bills.
 DAYS_MAX: Final = 400
-#: Maximum number of rows of each kind. A row takes about 200 bytes of memory on each control node.
-#: Only agents add rows. A project with sandboxes needs one for each day, and one for each node.
-#: Above it, the oldest days are merged by month, and the totals of further nodes have to wait.
+#: Operators are warned of this number of rows of a kind. A row takes about 200 bytes on each
+#: control node. Above it, the oldest days are merged by month. Totals cannot be merged or refused
+#: without a wrong bill, so only the nodes and the projects of `DAYS_MAX` days bound their number.
 _ROWS_MAX: Final = 200_000
+#: Before this command version, a full table counted no further pair of node and project.
+_COUNTS_ALL_SINCE: Final = 3
 #: Above any amount that a cluster can reach. Sums stop here, because snapshots have only 64 bits.
 USED_MAX: Final = 1 << 60
 #: Unix time divided by this is the number of a day, so days begin at midnight UTC.
@@ -89,12 +91,12 @@ class UsageTable:
     def __init__(self) -> None:
         #: By day and project, in the order of the days.
         self.days: dict[tuple[int, str], UsedAmounts] = {}
-        #: By node and project, so that no node can change the rows of others, or fill the table.
+        #: By node and project, so that no node can change the rows of others.
         self.totals: dict[tuple[str, str], NodeTotals] = {}
         #: The day of the last change.
         self._today = 0
 
-    def record(self, command: RecordUsage, now_ms: int) -> Applied:
+    def record(self, command: RecordUsage, now_ms: int, command_version: int) -> Applied:
         """Add the increase in each node's totals to the current day."""
         self._begin_day(max(self._today, now_ms // _DAY_MS))
         for new in command.totals:
@@ -107,7 +109,8 @@ class UsageTable:
             if known is not None and highest == before:
                 # If the total expired, the next report would count all of it again.
                 self.totals[key] = replace(known, day=self._today)
-            if highest == before or (known is None and len(self.totals) >= _ROWS_MAX):
+            is_full = command_version < _COUNTS_ALL_SINCE and len(self.totals) >= _ROWS_MAX
+            if highest == before or (known is None and is_full):
                 continue
             added = [now - old for now, old in zip(astuple(highest), astuple(before), strict=True)]
             self.totals[key] = NodeTotals(*key, new.ledger_id, highest, self._today)

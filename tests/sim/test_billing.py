@@ -18,6 +18,7 @@ from prism_agent.cluster.registration import ReportedUsage
 from prism_agent.storage import usage_ledger
 from prism_agent.storage.usage_ledger import Reading, UsageLedger
 from prism_control.batching.usage_queue import UsageQueue
+from prism_control.state.commands import VERSION
 from prism_control.state.usage import RecordUsage, UsageTable
 from tests.rigs.seeds import more
 
@@ -104,7 +105,7 @@ class Billing(RuleBasedStateMachine):
     def record(self, outcome: str) -> None:
         totals = self.queue.take()
         if outcome != "failed":
-            self.table.record(RecordUsage(totals), _CLOCK.now_s * 1000)
+            self.table.record(RecordUsage(totals), _CLOCK.now_s * 1000, VERSION)
         if outcome != "applied":
             self.queue.put_back(totals)
 

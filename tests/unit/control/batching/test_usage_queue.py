@@ -1,6 +1,5 @@
 """UsageQueue: the latest totals of each node, until they are recorded."""
 
-import pytest
 from prism.agent.v1 import agent_pb2
 
 from prism_control.batching.usage_queue import UsageQueue
@@ -24,14 +23,15 @@ def test_totals_that_were_not_committed_come_again() -> None:
     assert sorted(amounts(queue)) == [("n1", "a", 5), ("n1", "b", 2)]
 
 
-def test_a_node_cannot_record_invalid_totals_or_fill_the_memory(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("prism_control.batching.usage_queue._WAITING_MAX", 10_000)
+def test_a_node_cannot_record_invalid_totals() -> None:
     queue = UsageQueue()
     queue.put(*report("n1", a=-1, b=1 << 62, c=1))
     queue.put(*report("n" * 65, a=1))
     assert amounts(queue) == [("n1", "c", 1)]
-    for ledger in range(11):
+
+
+def test_no_total_of_a_large_cluster_is_dropped() -> None:
+    queue = UsageQueue()
+    for ledger in range(101):
         queue.put(*report(f"n{ledger}", **{f"p{number}": 1 for number in range(1000)}))
-    assert sum(map(len, iter(queue.take, ()))) == 10_000
+    assert sum(map(len, iter(queue.take, ()))) == 101_000

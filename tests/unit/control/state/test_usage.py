@@ -49,12 +49,18 @@ def test_usage_survives_a_snapshot_until_its_day_is_old():
     assert list(bench.machine.usage.totals) == [("n1", "a")]
 
 
-def test_agents_cannot_fill_the_memory(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(("version", "counted"), [(1, 2004), (c.VERSION, 2014)])
+def test_a_full_table_counts_new_nodes_unless_an_old_log_is_replayed(
+    monkeypatch: pytest.MonkeyPatch, version: int, counted: int
+):
     monkeypatch.setattr("prism_control.state.usage._ROWS_MAX", 2000)
     bench = Bench()
-    bench.record(100, *((f"n{number}", "p", 1) for number in range(2010)))
+    bench.machine.apply(1, c.encode(c.Proposal(0, (c.RaiseVersion(version),))))
+    for _ in range(2):
+        bench.record(100, *((f"n{number}", "p", 1) for number in range(2010)))
+        bench.machine = restored(bench.machine)
     bench.record(100, ("n0", "p", 5))
-    assert bench.days() == {(100, "p"): 2004}
+    assert bench.days() == {(100, "p"): counted}
 
 
 def test_a_node_with_many_ledgers_has_one_row_and_overflows_no_sum():
