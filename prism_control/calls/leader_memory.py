@@ -34,6 +34,10 @@ class LeaderMemory:
         self.single_logs: dict[str, float] = {}
         #: The ids of the nodes that have logs to send, but have long not answered `LogKeeper`.
         self.silent_writers: set[str] = set()
+        #: The ids of the logs that recoveries could not read since the last pass of `LogKeeper`.
+        self.doubted_logs: set[str] = set()
+        #: The ids of the logs in which the last check has found data without any good copy.
+        self.logs_with_lost_data: set[str] = set()
 
     def mark_for_replication(self, references: Iterable[str]) -> None:
         """Wake the replica planner to examine new objects now."""

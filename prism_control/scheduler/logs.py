@@ -266,14 +266,17 @@ class LogPlanner:
         states = ", ".join(f"{it.name} is {_condition(it)}" for it in others[:3])
         return f"no other node takes a replica ({states}), and there is no object store"
 
+    def can_read_all(self, log: LogRow) -> bool:
+        """Return whether the source of a log can read each replica that the cluster still has."""
+        nodes = filter(self._machine.node, log.holders)
+        if (source := self.source_of(log)) is None or not self.roles.sources.issuperset(nodes):
+            return False
+        return log.is_in_use and (not log.store or log.store == object_store_of(source))
+
     def can_check(self, log: LogRow) -> bool:
         """Return whether a log has several replicas, and its source can read all of them."""
         nodes = [it for it in log.holders if self._machine.node(it)]
-        if (source := self.source_of(log)) is None or not self.roles.sources.issuperset(nodes):
-            return False
-        return log.is_in_use and (
-            log.store == object_store_of(source) if log.store else len(nodes) > 1
-        )
+        return (bool(log.store) or len(nodes) > 1) and self.can_read_all(log)
 
     def is_check_due(self, log: LogRow, now_ms: int) -> bool:
         """Return whether it is time for the routine check of a log."""

@@ -74,7 +74,7 @@ async def _recover(monkeypatch: pytest.MonkeyPatch, errors: list[PrismError]) ->
     monkeypatch.setattr(recoveries, "_REJECT_AT_S", 0)
     monkeypatch.setattr(recoveries, "commit", commit := AsyncMock())
     monkeypatch.setattr(recoveries, "make_snapshot", AsyncMock(side_effect=[*errors, Mock()]))
-    task = recoveries.Recoveries(Mock(), Mock())
+    task = recoveries.Recoveries(Mock(memory=LeaderMemory()), Mock())
     monkeypatch.setattr(task, "_turns_on", lambda _: Mock(turn=contextlib.nullcontext))
     monkeypatch.setattr(task, "_find_start", lambda _: task._prepare(Mock(), Mock()))
     await task._recover(Mock(transition=None, message=""))

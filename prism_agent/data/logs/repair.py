@@ -32,6 +32,8 @@ class Repairer:
         self._lock = asyncio.Lock()
         #: By the number of a file that is not repaired yet: the monotonic time when it was found.
         self._damaged: dict[int, float] = {}
+        #: Whether all replicas have answered, and some part of the log is in none of them.
+        self.lacks_good_copy = False
 
     @property
     def has_failed(self) -> bool:
@@ -83,6 +85,7 @@ class Repairer:
         if silent:  # unreachable does not mean gone
             raise damaged(f"only {silent[0]} may have {name_of(number)}, and does not answer")
         if not isinstance(self.log, LogWriter):
+            self.lacks_good_copy = True
             raise damaged(f"no replica has a good copy of {name_of(number)}")
         logger.error("steps have lost data", extra={"log": self.log.id, "file": number})
         return await on_disk(number, self.log.give_up, number)
@@ -94,13 +97,23 @@ class Repairer:
         for number in (it for it, size in wanted.items() if found.get(it, 0) < size):
             await self.read(number)
 
-    async def restore_all(self) -> None:
-        """Get each file that some replica has, because the log's index cannot be read."""
+    async def check(self) -> None:
+        """Read all files of a replica that has no other one to compare them with."""
+        for number in self.log.files():
+            await self.read(number, from_disk=True)
+
+    async def restore_all(self) -> bool:
+        """Get each file that some replica has, because the log's index cannot be read.
+
+        Returns whether all replicas have answered.
+        """
         self.report(WHOLE_LOG)
         numbers = {*await run_in_thread(self.replica.sizes)}
+        answers = 0
         for target in self._targets:
             with contextlib.suppress(PrismError, OSError):
                 numbers.update(await target.sizes())
+                answers += 1
         # From the end, so that a half restored replica has a hole, and is not a shorter log.
         for number in sorted(numbers, reverse=True):
             try:
@@ -108,3 +121,4 @@ class Repairer:
             except OSError:
                 if not is_pack(number):  # a writer opens its log even if it lacks a pack
                     raise
+        return answers == len(self._targets)

@@ -98,6 +98,8 @@ class _OpenLog:
     senders: dict[str, Sender] = field(default_factory=dict)
     #: Whether that task has yet to read the index, so that the size of the log is unknown.
     is_loading: bool = False
+    #: Whether that task has yet to find all files intact, in a check without senders.
+    is_checking: bool = False
     committing: asyncio.Task[None] | None = None
     is_urgent: asyncio.Event = field(default_factory=asyncio.Event)
     changed: Notifier = field(default_factory=Notifier)
@@ -142,7 +144,7 @@ class _OpenLog:
             self.sending.cancel()
         self.order = self.sending = self.repairer = None
         self.senders = {}
-        self.is_loading = False
+        self.is_loading = self.is_checking = False
         self.changed.notify()
 
 
@@ -416,6 +418,7 @@ class LogStore:
             if found.order is None and order.is_source:
                 found.sending = group.create_task(self._send(found, order))
                 found.is_loading = not isinstance(found.log, LogWriter)
+                found.is_checking = bool(order.check_ms and not order.targets)
             found.order = found.order or order
             self._on_progress(found)
 
@@ -424,13 +427,19 @@ class LogStore:
         replica = cast("LocalReplica", found.replica)
         found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
         pause_s = _RESTORE_PAUSE_MIN_S
+        has_all_copies = False
         while not await self._load(found, order.log.size_bytes_min):
+            repairer.lacks_good_copy |= has_all_copies
             with contextlib.suppress(PrismError, OSError):
-                await repairer.restore_all()
+                has_all_copies = await repairer.restore_all()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RESTORE_PAUSE_MAX_S)
         found.is_loading = False
         found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
+        if found.is_checking:
+            with contextlib.suppress(PrismError, OSError):  # `status` reports the damage
+                await repairer.check()
+                found.is_checking = False
         on_progress = partial(self._on_progress, found)
         async with asyncio.TaskGroup() as group:
             for place, target in targets.items():
@@ -480,9 +489,11 @@ class LogStore:
             target.has_caught_up = sender.has_caught_up and is_usable
         status.is_awaited = found.is_awaited
         status.is_damaged = found.repairer is not None and found.repairer.has_failed
+        lacks_good_copy = found.repairer is not None and found.repairer.lacks_good_copy
+        status.has_lost_data = lacks_good_copy or bool(log.losses)
         if found.is_opening:
             return status
-        if all(it.is_checked for it in found.senders.values()):
+        if not found.is_checking and all(it.is_checked for it in found.senders.values()):
             status.checked_ms = found.order.check_ms
         # A new sender first has to ask what its target has.
         if all(it.is_informed for it in found.senders.values()):

@@ -15,6 +15,8 @@ _CHECKS_MAX: Final = 32
 _SEARCH_INTERVAL_MS: Final = 60_000
 #: Logs that one pass of the leader looks at, so that a pass stays short.
 _SEARCHED_MAX: Final = 500
+#: The shortest time between two checks of a log that a recovery cannot read. Each reads all of it.
+_DOUBT_INTERVAL_MS: Final = 30_000
 
 
 class Check(NamedTuple):
@@ -22,6 +24,12 @@ class Check(NamedTuple):
 
     begin_ms: int
     drains: int = 0
+    is_for_recovery: bool = False
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether a drain or a recovery waits for it."""
+        return bool(self.drains) or self.is_for_recovery
 
 
 class LogChecks:
@@ -39,7 +47,9 @@ class LogChecks:
         self.running = {
             key: check
             for key, check in self.running.items()
-            if (log := logs.get(key)) and log.checked_ms < check.begin_ms and planner.can_check(log)
+            if (log := logs.get(key))
+            and log.checked_ms < check.begin_ms
+            and (planner.can_read_all(log) if check.is_for_recovery else planner.can_check(log))
         }
         if not self._unsearched and now_ms >= self._search_ms:
             self._unsearched = [*logs]
@@ -62,6 +72,14 @@ class LogChecks:
         if check is None or check.drains != drains:
             self.running[log.id] = Check(max(now_ms, log.checked_ms + 1), drains)
         return True
+
+    def begin_for_recovery(self, planner: LogPlanner, log: LogRow, now_ms: int) -> None:
+        """Begin a check, which repairs a log or finds out that it has lost data."""
+        check = self.running.get(log.id)
+        if check is not None and check.is_urgent:
+            return
+        if now_ms > log.checked_ms + _DOUBT_INTERVAL_MS and planner.can_read_all(log):
+            self.running[log.id] = Check(now_ms, is_for_recovery=True)
 
     def with_result(self, log: LogRow, status: steps_pb2.LogStatus) -> LogRow:
         """Return a log with what its source has said about damage."""

@@ -208,6 +208,11 @@ class LogKeeper:
             self._watched.add(self._unchecked.popitem()[0])
         self._watch_crowded(_WIDENED_MAX - copies)
         self._checks.begin_routine(planner, logs.rows, now_ms)
+        memory = self._api.memory
+        for log in filter(None, map(logs.rows.get, memory.doubted_logs)):
+            self._checks.begin_for_recovery(planner, log, now_ms)
+        memory.doubted_logs = set()
+        memory.logs_with_lost_data = {it for it in memory.logs_with_lost_data if it in logs.rows}
         self._watched.update(self._checks.running)
         watched = sorted(self._watched | logs.busy)
         self._watched = set()
@@ -358,7 +363,7 @@ class LogKeeper:
             machine.histories.is_written(it.id) for it in written
         )
         is_awaited |= any(len(it.holders) > 1 and not it.size_bytes for it in written)
-        is_awaited |= any(it is not None and it.drains for it in checks)
+        is_awaited |= any(it is not None and it.is_urgent for it in checks)
         is_awaited |= any(map(self._is_changing, written))
         is_old = any(epochs) and now_s >= until_s
         if summary != delivered or is_old or is_awaited or orders.removals:
@@ -395,6 +400,12 @@ class LogKeeper:
         if all(it.id in answer.logs and _describes(answer.logs[it.id], it) for it in written):
             self._unanswered.pop(node.id, None)
         self._delivered[node.id] = summary, asyncio.get_running_loop().time() + _POLL_S
+        # Only the order for a check names all replicas.
+        for log_id in (it.log.id for it in request.orders if it.check_ms):
+            if log_id in answer.logs and answer.logs[log_id].has_lost_data:
+                self._api.memory.logs_with_lost_data.add(log_id)
+            else:
+                self._api.memory.logs_with_lost_data.discard(log_id)
         for log in (it for it in orders.sent if it.id in answer.logs):
             news = self._news_of(log)
             news.status = answer.logs[log.id]
@@ -416,7 +427,7 @@ class LogKeeper:
         order.log.size_bytes_min = log.size_bytes
         if check := self._checks.running.get(log.id):
             order.check_ms = check.begin_ms
-            order.is_check_urgent = bool(check.drains)
+            order.is_check_urgent = check.is_urgent
         # Nobody sends to the writer, unless it has given up its replica, or that is checked.
         for place in log.joining + tuple(it for it in log.holders if check or it != log.writer):
             if place.startswith(STORE):

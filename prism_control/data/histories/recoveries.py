@@ -1,7 +1,8 @@
 """The leader's task that reads where a history ends, before its sandbox starts on a new node.
 
 The sandbox's new epoch has fenced the old writer already (docs/adr/0200). If no replica that
-is in sync can be read, a restorable sandbox waits for one, without a time limit.
+is in sync can be read, a restorable sandbox waits for one, without a time limit. It fails only if
+no replica can return, or if a check has found the data damaged in all of them.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 from prism.agent.v1 import calls_pb2, steps_pb2
 
-from prism_contract.errors import PrismError, StepPendingError, WrongStateError
+from prism_contract.errors import REPEAT, PrismError, StepPendingError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
 from prism_contract.rpc.status import RemoteError
 from prism_control.calls.context import ApiContext, commit
@@ -24,6 +25,7 @@ from prism_control.data.histories.readers import (
     unreachable,
 )
 from prism_control.data.histories.steps import Pulling, Step, make_snapshot
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.state.histories import (
     DelayHistory,
     RejectNode,
@@ -56,6 +58,8 @@ _STALL_S: Final = 60.0
 _LOAD_MAX_S: Final = 3600.0
 #: The beginning of the message of a sandbox whose recovery has met a fault.
 _WAITS: Final = "it waits for its history: "
+#: The reasons with which a node can fail to read a damaged log. They can have other causes too.
+_READ_FAILURES: Final = ("HISTORY_FAILED", "SNAPSHOT_FAILED", "DATA_UNAVAILABLE")
 
 
 class _NewNodeError(PrismError):
@@ -108,8 +112,9 @@ class Recoveries:
         keep_until_s = -math.inf
         while True:
             try:
+                may_give_up = pause_s >= _REJECT_AT_S  # one failure can have another cause
                 async with self._turns_on(row.node_id).turn(row.project):
-                    command = await self._find_start(row)
+                    command = await self._find_start_or_loss(row, may_give_up=may_give_up)
                 await commit(self._api, command, 512)
             except PrismError as error:
                 is_loading = isinstance(error, _StillLoadingError) and clock() < load_end_s
@@ -132,6 +137,28 @@ class Recoveries:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RETRY_MAX_S)
+
+    async def _find_start_or_loss(
+        self, row: SandboxRow, *, may_give_up: bool
+    ) -> ResumeHistory | DelayHistory:
+        """Like `_find_start`, but ask for a check of unreadable logs, and give up a lost one."""
+        memory = self._api.memory
+        # The attempt must begin after the check, which may have repaired what this sandbox needs.
+        with_lost_data = {*memory.logs_with_lost_data} if may_give_up else set()
+        try:
+            return await self._find_start(row)
+        except PrismError as error:
+            if error.reason not in _READ_FAILURES or error.retry == REPEAT:
+                raise
+            machine = self._api.machine()
+            logs = _needed_logs(machine, row)
+            memory.doubted_logs.update(logs)
+            if with_lost_data.isdisjoint(logs):
+                raise
+            if not all(map(LogPlanner(machine).can_read_all, logs.values())):
+                raise  # a node that is away may have what this sandbox needs
+            text = f"it cannot be restored: no replica has a good copy: {error.message[:400]}"
+            return DelayHistory(row.id, row.epoch, text, is_final=True)
 
     async def _find_start(self, row: SandboxRow) -> ResumeHistory | DelayHistory:
         """Read the earlier streams, the latest first, up to one that has a step to start from."""
@@ -192,7 +219,9 @@ class Recoveries:
             # Only the catalogue decides that. A node could name this reason too.
             if error.reason == HISTORY_LOST and not isinstance(error, RemoteError):
                 raise _BaseLostError(error.message) from None
-            raise _NewNodeError(error.message) from None
+            raise _NewNodeError(
+                error.message, reason=error.reason, metadata={"retry": error.retry or "no"}
+            ) from None
 
     async def _read(
         self, stream: Stream, calls: calls_pb2.Calls | None = None
@@ -242,6 +271,16 @@ class Recoveries:
         if not log.is_complete and (writer := machine.node(log.writer)) is not None:
             raise _only_on(writer)
         return False
+
+
+def _needed_logs(machine: Machine, row: SandboxRow) -> dict[str, LogRow]:
+    """Return the logs that the recovery of a sandbox may read, by their ids."""
+    history = machine.histories.rows.get(row.id)
+    log_ids = {it.log_id for it in history.streams[:-1]} if history else set()
+    first = machine.catalogue.rows.get(row.spec.image_object)
+    if first is not None and first.kind is Kind.STEP:
+        log_ids.add(first.log_id)
+    return {it.id: it for it in map(machine.histories.logs.find, log_ids) if it is not None}
 
 
 def _can_return(machine: Machine, log: LogRow) -> bool:

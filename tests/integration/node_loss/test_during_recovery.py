@@ -11,6 +11,7 @@ from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
+from prism_agent.data.logs.segment import footer_bytes
 from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_contract.image_names import step_name
@@ -190,6 +191,61 @@ async def test_the_drain_of_a_writer_with_a_damaged_segment_ends(
             assert await recovered(sandbox) == "1234"
         else:
             assert "has the only copy of histories" in done.stderr
+
+
+def _damage(log: Path, kind: str) -> None:
+    segments = sorted(
+        (it for it in log.iterdir() if it.name.isdigit()), key=lambda it: int(it.name)
+    )
+    if kind == "missing":
+        segments[1].unlink()
+        return
+    for each in segments:
+        data = each.read_bytes()
+        # The footer at the end has the index, so without its damage the steps are still listed.
+        size = len(data) if kind == "index" else len(data) - footer_bytes(data)
+        each.write_bytes(bytes(size) + data[size:])
+
+
+@pytest.mark.parametrize(
+    ("kind", "writer"),
+    [("missing", "removed"), ("records", "removed"), ("index", "back"), ("records", "back")],
+)
+async def test_a_recovery_fails_if_its_log_is_damaged_in_all_replicas(
+    tmp_path: Path, slack: int, kind: str, writer: str
+) -> None:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(4)
+        await lab.agents[owner].kill()
+        for name in lab.agents:
+            (log,) = lab.switch(name, "steps").glob("log-*")
+            _damage(log, kind)
+        # The lost node may have a good copy.
+        wait_for("it waits", lambda: lab.row(sandbox).reason == "HISTORY_UNREACHABLE")
+        if writer == "removed":
+            lab.control.call("DeleteNode", node=owner, force=True)
+        else:
+            await lab.agents[owner].start()
+        wait_for("it fails", lambda: lab.row(sandbox).state == pb.SANDBOX_STATE_FAILED, 180)
+        with pytest.raises(PrismError, match="no replica has a good copy") as lost:
+            await sandbox.exec("true")
+        assert lost.value.cause == "HISTORY_LOST"
+        assert lost.value.origin == "cluster"
+
+
+@pytest.mark.parametrize("kind", ["index", "records"])
+async def test_a_recovery_from_a_damaged_replica_waits_for_the_node_with_a_good_copy(
+    tmp_path: Path, slack: int, kind: str
+) -> None:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(4)
+        await lab.agents[owner].kill()
+        (log,) = lab.switch(lab.other(owner), "steps").glob("log-*")
+        _damage(log, kind)
+        wait_for("it waits", lambda: lab.row(sandbox).reason == "HISTORY_UNREACHABLE")
+        lines = await held(recovered(sandbox), 5)
+        await lab.agents[owner].start()
+        assert await lines == "1234"
 
 
 async def test_a_recovery_fails_if_its_base_snapshot_has_no_replica_left(

@@ -224,6 +224,7 @@ class LogStatus(_message.Message):
     CHECKED_MS_FIELD_NUMBER: _builtins.int
     IS_DAMAGED_FIELD_NUMBER: _builtins.int
     IS_AWAITED_FIELD_NUMBER: _builtins.int
+    HAS_LOST_DATA_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The epoch of the order."""
     is_complete: _builtins.bool
@@ -240,6 +241,8 @@ class LogStatus(_message.Message):
     """Whether the agent's replica has damage that it cannot repair now."""
     is_awaited: _builtins.bool
     """Whether a call has waited for the targets since they last had the whole log."""
+    has_lost_data: _builtins.bool
+    """Whether the log has lost data for good: all targets have answered, and none has a good copy."""
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.str, Global___TargetStatus]:
         """By `LogTarget.place`."""
@@ -256,10 +259,11 @@ class LogStatus(_message.Message):
         checked_ms: _builtins.int = ...,
         is_damaged: _builtins.bool = ...,
         is_awaited: _builtins.bool = ...,
+        has_lost_data: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_ms", b"checked_ms", "epoch", b"epoch", "gap_ms", b"gap_ms", "is_awaited", b"is_awaited", "is_complete", b"is_complete", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_ms", b"checked_ms", "epoch", b"epoch", "gap_ms", b"gap_ms", "has_lost_data", b"has_lost_data", "is_awaited", b"is_awaited", "is_complete", b"is_complete", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
