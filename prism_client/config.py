@@ -17,6 +17,7 @@ from prism_client.credentials import find_token
 from prism_client.errors import ClientError
 from prism_contract import operator_file
 from prism_contract.addresses import parse_address
+from prism_contract.data_format import DATA_FORMAT, format_problem
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import SANDBOX_WAIT_S
 from prism_contract.names import validate_name
@@ -144,6 +145,7 @@ def load_config(
         if api is None and not os.environ.get("PRISM_API"):
             raise
         context = {}
+    _check_format(context)
     addresses, source = _find_addresses(api, context)
     chosen = _choose_token(token, addresses)
     tls_ca = os.environ.get("PRISM_TLS_CA")
@@ -234,6 +236,7 @@ def store_default_api(addresses: tuple[str, ...]) -> None:
 
     api = ",".join(addresses)
     settings = _read_context_file() | {"api": api}
+    _check_format(settings)
     path = _context_path()
     # All settings of Prism are texts or lists of texts, which JSON and TOML write in the same way.
     try:
@@ -274,6 +277,15 @@ def _read_context_file() -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _unreadable(f"{path}: not valid TOML: {error}") from None
+
+
+def _check_format(context: dict[str, Any]) -> None:
+    """Refuse the file of a newer release. People write the file too, so `format` is optional."""
+    found = context.get("format", DATA_FORMAT)
+    if not isinstance(found, int):
+        raise _unreadable(f"{_context_path()}: format must be a number")
+    if problem := format_problem(found):
+        raise _unreadable(f"{_context_path()} {problem}")
 
 
 def _unreadable(message: str) -> ClientError:

@@ -10,13 +10,13 @@ import msgspec
 
 from prism_agent.linux.libc import check, libc
 from prism_agent.storage.home import Home
+from prism_contract.data_format import DATA_FORMAT
 from prism_contract.errors import StartupError
 from prism_contract.names import generate_id, generate_name
 from prism_daemon_base.files import write_atomically
+from prism_daemon_base.format_file import check_format, write_format
 from prism_daemon_base.process import take_lock
 
-#: The format of `NodeState`. The agent does not start with a file of another version.
-VERSION: Final = 1
 #: Size of the file `node`: one sector, which disks write completely or not at all.
 _NODE_BYTES: Final = 512
 #: Saved data and copies leave this much of the disk free. With less free space, the node would stop
@@ -33,7 +33,6 @@ _LEASE_LEFT_MAX_S: Final = 120.0
 class NodeState(msgspec.Struct, kw_only=True):
     """The state of this node that outlives the agent process, in the file `node`."""
 
-    version: int = VERSION
     node_id: str
     #: Name of the node, as the last agent process has used it.
     name: str = ""
@@ -77,7 +76,8 @@ class DataDirectory:
     """The data directory. Only one process can use it at a time.
 
     Raises:
-        StartupError: The directory is in use, or its files cannot be read or created.
+        StartupError: The directory is in use or has a newer format, or its files cannot be read or
+            created.
     """
 
     def __init__(self, path: Path) -> None:
@@ -90,8 +90,11 @@ class DataDirectory:
         self.held_lease = path / "held-lease"
         #: The directory of the volumes that other nodes can use too; None if there is none.
         self.network_volumes: NetworkDirectory | None = None
+        found_format = check_format(path)  # before anything is created
         self.home = Home(path)
         self._lock = self._open(path)
+        if found_format < DATA_FORMAT:
+            self._raise_format()
         self.state = self._load()
 
     def _open(self, path: Path) -> int:
@@ -110,6 +113,13 @@ class DataDirectory:
             ) from None
         return lock
 
+    def _raise_format(self) -> None:
+        try:
+            write_format(self.path, DATA_FORMAT)
+        except OSError as error:
+            self.close()
+            raise StartupError(f"--data-dir: {self.path}: {error.strerror}") from None
+
     def _load(self) -> NodeState:
         file = self.path / "node"
         try:
@@ -122,10 +132,6 @@ class DataDirectory:
                 raise StartupError(f"--data-dir: {file}: {error.strerror}") from None
         except (msgspec.MsgspecError, OSError) as error:
             raise StartupError(f"--data-dir: {file} cannot be read: {error}") from None
-        if state.version != VERSION:
-            raise StartupError(
-                f"--data-dir: {file} has version {state.version}; this release only reads {VERSION}"
-            )
         latest_s = time.time() + _LEASE_LEFT_MAX_S
         if state.lease_until_s > latest_s:
             state.lease_until_s = _LEASE_OVER_S

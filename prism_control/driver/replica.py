@@ -24,6 +24,8 @@ class Replica:
         self.changed = Notifier()
         #: Notified by sandbox id, after each entry that changed the sandbox.
         self.sandbox_changed = KeyedNotifier()
+        #: Notified when the command version of the cluster may have risen.
+        self.version_changed = Notifier()
         #: Called with the events of each entry, in log order.
         self.listener: Listener | None = None
 
@@ -35,7 +37,10 @@ class Replica:
             data: Encoded commands of the entry.
             proposal: The decoded form of `data`, if known.
         """
+        version = self.machine.command_version
         results, events = self.machine.apply(index, proposal or data)
+        if self.machine.command_version != version:
+            self.version_changed.notify()
         if events:
             if self.listener is not None:
                 self.listener(events)
@@ -76,6 +81,7 @@ class Replica:
         def activate() -> None:
             self.machine = machine
             self.sandbox_changed.notify_all()
+            self.version_changed.notify()
             self.changed.notify()
 
         return activate

@@ -21,15 +21,16 @@ from prism_control.raft.types import (
     Member,
     SnapshotMeta,
 )
-from prism_control.state.commands import Proposal, encode
+from prism_control.state.commands import VERSION, Proposal, encode
 from prism_control.state.machine import Machine
 from prism_control.state.saved_copies import DistrustCopies
-from prism_control.state.snapshot import encode_snapshot
+from prism_control.state.snapshot import SnapshotError, encode_snapshot
 from prism_control.storage.directory import DataDirectory
 from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore, read_records
+from prism_daemon_base.format_file import check_format
 
 #: Term of the restored snapshot. The restored member starts its first election in the next term.
 _TERM: Final = 1
@@ -55,8 +56,9 @@ def open_data(
     """Lock a data directory and open its log for the block.
 
     Raises:
-        StartupError: The directory is in use, damaged or full.
+        StartupError: The directory is in use, damaged or full, or has a newer format.
     """
+    check_format(path, VERSION)  # before the lock file is created
     try:
         with (
             closing(DataDirectory(path)) as directory,
@@ -83,20 +85,15 @@ def restore(
         api_address: host:port of its API.
 
     Raises:
-        StartupError: The backup is damaged, or the data directory is in use.
+        StartupError: The backup is damaged or has a newer format, or the data directory is in use.
     """
+    machine = _read_backup(backup)
     with open_data(data_dir) as (directory, store):
         # A start that failed may have left an identity, but it belongs to no cluster.
         if store.identity is not None and store.identity.cluster_id:
             raise StartupError(
                 f"--data-dir: {data_dir} belongs to a cluster; use an empty directory"
             )
-        try:
-            with backup.open("rb") as file:
-                chunks = list(read_records(file, backup.name))
-        except OSError as error:
-            raise StartupError(f"--from: {backup}: {error.strerror}") from None
-        machine = Machine.from_snapshot(chunks)
         index = machine.applied_index + 1
         machine.apply(index, _WRITES_LOST)
         chunks = list(encode_snapshot(machine.snapshot_view()))
@@ -118,6 +115,16 @@ def restore(
         len(machine.nodes()),
         sum(row.is_named for row in machine.catalogue.rows.values()),
     )
+
+
+def _read_backup(backup: Path) -> Machine:
+    try:
+        with backup.open("rb") as file:
+            return Machine.from_snapshot(list(read_records(file, backup.name)))
+    except OSError as error:
+        raise StartupError(f"--from: {backup}: {error.strerror}") from None
+    except SnapshotError as error:
+        raise StartupError(f"--from: {backup}: {error}") from None
 
 
 def recover(data_dir: Path, member: str) -> recovery.Recovery:

@@ -35,6 +35,7 @@ from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
+from prism_control.node.data_format import follow_command_version
 from prism_control.node.formation import ClusterFormation, new_cluster_id
 from prism_control.node.gauges import Gauges
 from prism_control.node.identity import as_member, load_identity
@@ -323,6 +324,9 @@ class ControlNode:
                     tasks.create_task(authority.last_uses.save_periodically()),
                     tasks.create_task(security.run(member.cluster_id)),
                     tasks.create_task(tokens.run()),
+                    tasks.create_task(
+                        follow_command_version(self._settings.data_dir, self._replica)
+                    ),
                     tasks.create_task(memory.release_periodically()),
                     *(tasks.create_task(each.run()) for each in duties),
                 )

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
+from prism_contract.data_format import format_problem
 from prism_contract.errors import PrismError
 from prism_control.state.archive import ArchivePin, PartRow
 from prism_control.state.commands import VERSION
@@ -229,11 +230,8 @@ def _assemble(frames: Iterator[tuple[int, bytes]]) -> SnapshotView:
     if kind != _HEADER:
         raise SnapshotError("the snapshot does not start with a header")
     header = _headers.decode(body)
-    if header.command_version > VERSION:
-        raise SnapshotError(
-            f"the snapshot contains data of commands of version {header.command_version}; this "
-            f"control node knows up to {VERSION}: upgrade it"
-        )
+    if problem := format_problem(header.command_version, VERSION):
+        raise SnapshotError(f"the state {problem}")
     rows: dict[str, list[Any]] = {field: [] for field, _ in _ROWS.values()}
     by_id: dict[str, SandboxRow] = {}
     requests: dict[str, RequestRow] = {}

@@ -34,8 +34,6 @@ logger = logging.getLogger(__name__)
 
 #: Address space, not disk space. The file grows with the log, which compaction keeps far smaller.
 MAP_BYTES: Final = 64 * 2**30
-#: Stored in a new database. One with another version is refused at the start.
-SCHEMA_VERSION: Final = 1
 
 _KEY: Final = struct.Struct(">Q")
 _CRC: Final = struct.Struct(">I")
@@ -97,13 +95,6 @@ class LogStore:
             if self._is_disk_full(error):
                 raise DiskFullError from None
             raise CorruptStoreError(f"--data-dir: {path} is not a readable log: {error}") from None
-        version = self._get(b"schema", int)
-        if version is None:
-            self._write(lambda txn: self._put(txn, b"schema", SCHEMA_VERSION))
-        elif version != SCHEMA_VERSION:
-            raise CorruptStoreError(
-                f"--data-dir: {path} has schema {version}; this version reads {SCHEMA_VERSION}"
-            )
         generation = self._get(b"tail", bytes)
         if generation is not None:
             self._open_tail(generation)

@@ -24,8 +24,8 @@ from tests.rigs.programs import ROOT, run_program
 
 #: The commit of release 0.1.0, which writes data format 2.
 RELEASED: Final = "e53e062c9"
-#: A commit that writes data format 1.
-FORMAT_1: Final = "ba4d7234f"
+#: For each earlier data format, a commit that writes it. docs/stability.md has the same table.
+FORMATS: Final = {1: "ba4d7234f", 2: RELEASED}
 
 _CACHE: Final = ROOT / "build/releases"
 #: Only against a hang: the compiler needs about ten seconds on an idle machine.

@@ -20,6 +20,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
 from prism_agent.data.chunks.fetcher import SourceError
 from prism_agent.data.chunks.neighbours import decompress
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_contract.data_format import DATA_FORMAT, format_problem
 from prism_contract.limits import MIB
 
 #: The name of a folder.
@@ -39,7 +40,18 @@ _READ_BYTES_MAX: Final = 8 * MIB
 _FAILURE_PENALTY_S: Final = 30.0
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a record or a table that all formats have. It is read before the rest."""
+
+    format: int = DATA_FORMAT
+
+    def check(self) -> None:
+        """Raise an ObjectStoreError if a newer release has written this."""
+        if problem := format_problem(self.format):
+            raise ObjectStoreError(f"it {problem}")
+
+
+class Record(_Versioned, frozen=True, kw_only=True):
     """Describes a folder. The field names are part of the format.
 
     Attributes:
@@ -69,7 +81,7 @@ class Place(NamedTuple):
     size: int
 
 
-class Table(msgspec.Struct, frozen=True):
+class Table(_Versioned, frozen=True):
     """A blob in a folder. The field names are part of the format.
 
     Attributes:
@@ -94,6 +106,7 @@ def read_record(bucket: Bucket, folder: str) -> Record:
     """Return the record of a folder. Blocking. Raises an ObjectStoreError."""
     try:
         data = bucket.read(f"{folder}/{RECORD}", _RECORD_BYTES_MAX)
+        msgspec.json.decode(data, type=_Versioned).check()
         return msgspec.json.decode(data, type=Record)
     except (msgspec.MsgspecError, RecursionError):
         raise ObjectStoreError("it sends wrong data") from None
@@ -103,6 +116,7 @@ def read_table(bucket: Bucket, folder: str, blob_id: str) -> Table:
     """Return the table of a blob. Blocking. Raises an ObjectStoreError."""
     try:
         data = decompress(bucket.read(f"{folder}/{blob_id}", _TABLE_BYTES_MAX), _TABLE_BYTES_MAX)
+        msgspec.msgpack.decode(data, type=_Versioned).check()
         table = msgspec.msgpack.decode(data, type=Table)
         is_valid = all(0 <= each < 1 << 32 for each in table.first_reads)
         if is_valid and all(map(FOLDER.fullmatch, table.folders)):

@@ -95,7 +95,7 @@ def header(command_version: int = 1, sandboxes: int = 0) -> bytes:
     [
         (b"", "does not start with a header"),
         (frame(3, b""), "does not start with a header"),
-        (header(99) + frame(3, b""), "commands of version 99.*upgrade it"),
+        (header(99) + frame(3, b""), "data format 99.*upgrade it"),
         (header(), "its end is missing"),
         (header(sandboxes=1) + frame(3, b""), "does not match its header"),
         (header() + frame(99, b""), "unknown kind 99"),

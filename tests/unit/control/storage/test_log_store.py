@@ -375,12 +375,6 @@ def test_truncated_database_is_refused_without_a_crash(store: Store, tenths: int
         Store(path)
 
 
-def test_unknown_schema_version_is_refused(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("prism_control.storage.log.SCHEMA_VERSION", 99)
-    with pytest.raises(CorruptStoreError, match="has schema 1; this version reads 99"):
-        reopened(store)
-
-
 # ── Failures ─────────────────────────────────────────────────────────────────────────────────────
 
 
