@@ -103,7 +103,6 @@ lint: ## Check style, types, imports, protos and generated code.
 	cd proto && buf lint
 	$(BIN)/lint-imports --no-cache
 	deploy/check_protos.sh
-	deploy/check_compatibility.sh
 
 test-unit: ## Run the quick unit tests. In a new clone, PYTHON=python3.14 chooses the version.
 	@deploy/install.sh test

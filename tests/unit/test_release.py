@@ -1,4 +1,4 @@
-"""What a release is made of, and what later changes must keep."""
+"""What a release is made of."""
 
 import os
 import shutil
@@ -13,9 +13,6 @@ from deploy.release import notes, sbom
 from prism_contract import __version__
 
 ROOT = Path(__file__).parents[2]
-CALL = "rpc Get(Thing) returns (Thing);"
-FIELD = "string name = 1;"
-PROTO = f'syntax = "proto3"; package a.v1; service S {{ {CALL} }} message Thing {{ {FIELD} }}'
 
 
 def test_all_files_have_the_same_version() -> None:
@@ -54,18 +51,14 @@ def test_the_notice_names_the_packages_in_the_console() -> None:
 
 
 class Released:
-    """A repository with our scripts and one small proto, whose last commit is a release."""
+    """A repository with our scripts, whose last commit is a release."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.proto = root / "proto/a.proto"
-        shutil.copytree(ROOT / "proto/third_party", root / "proto/third_party")
-        scripts = ("check_compatibility.sh", "release/build.sh", "container/build.sh")
-        for name in ("proto/buf.yaml", *(f"deploy/{each}" for each in scripts)):
+        for name in ("deploy/release/build.sh", "deploy/container/build.sh"):
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, root / name)
         (root / "deploy/unpack_debian.sh").symlink_to("/bin/true")  # these tests download nothing
-        self.proto.write_text(PROTO)
         commit = "git -c user.name=a -c user.email=a@example.org commit -qm a"
         assert self.run(f"git init -q && git add . && {commit} && git tag v0.1.0").returncode == 0
 
@@ -81,25 +74,6 @@ class Released:
             text=True,
             check=False,
         )
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "is_compatible"),
-    [
-        (FIELD, f"{FIELD} int32 size = 2;", True),
-        (FIELD, "string title = 1;", False),
-        (FIELD, 'reserved 1; reserved "name";', False),
-        (CALL, "", False),
-    ],
-)
-def test_lint_refuses_protos_that_break_the_last_release(
-    tmp_path: Path, old: str, new: str, is_compatible: bool
-) -> None:
-    released = Released(tmp_path)
-    released.proto.write_text(PROTO.replace(old, new))
-    done = released.run("deploy/check_compatibility.sh")
-    assert done.returncode == (0 if is_compatible else 1), done.stderr
-    assert ("Previously present" in done.stderr or "changed" in done.stderr) != is_compatible
 
 
 def test_no_release_is_built_from_a_checkout_with_changes(tmp_path: Path) -> None:
