@@ -189,7 +189,8 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     default="",
     metavar="FILE",
     help="File with the key that encrypts secrets and passwords for registries in --data-dir: 32 "
-    "bytes in Base64. The same for all control nodes.",
+    "bytes in Base64. The same for all control nodes. Without it, the cluster makes a key, and "
+    "keeps it in tls/secrets.key of each --data-dir.",
 )
 @click.option(
     "--providers",

@@ -4,77 +4,42 @@ See docs/adr/0073.
 """
 
 import base64
-import binascii
+import contextlib
 import hashlib
 import os
-import stat
-from collections.abc import Callable, Collection, Iterable, Sequence
-from pathlib import Path
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from prism_contract.errors import StartupError, WrongStateError
+from prism_contract.errors import WrongStateError
+from prism_control.encoding.secret_keys import Keyring, missing_key
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.secrets import ENCRYPTED, RegistryLogin
 
-#: Keys have 256 bits. A key of another size prevents the start.
-_KEY_BYTES: Final = 32
-#: The maximum number of keys in one file. Two keys are enough for a key rotation.
-_KEYS_MAX: Final = 16
-#: Only this much of the file with the keys is read.
-_FILE_BYTES_MAX: Final = 4096
 #: Size of the random nonce that is stored in front of each ciphertext.
 _NONCE_BYTES: Final = 12
 #: The length of a key's id, which is a prefix of the key's SHA-256 in hexadecimal.
 _ID_LENGTH: Final = 8
 
 
-def read_keys(path: Path) -> tuple[bytes, ...]:
-    """Return the keys in a file: one on each line, in Base64.
-
-    Raises:
-        StartupError: The file cannot be read, has an invalid line, or all users can read it.
-    """
-    try:
-        with path.open("rb") as file:
-            is_public = os.fstat(file.fileno()).st_mode & stat.S_IROTH
-            data = file.read(_FILE_BYTES_MAX)
-    except OSError as error:
-        raise StartupError(
-            f"--secrets-key: {path}: {error.strerror}: copy the file of another control node, or "
-            f"create the first one with: (umask 077; openssl rand -base64 32 >{path})"
-        ) from None
-    if is_public:
-        raise StartupError(f"--secrets-key: all users can read {path}: run chmod 600 {path}")
-    keys = []
-    for number, line in enumerate(data.split(), start=1):
-        try:
-            keys.append(base64.b64decode(line, validate=True))
-        except binascii.Error:
-            keys.append(b"")
-        if len(keys[-1]) != _KEY_BYTES:
-            raise StartupError(
-                f"--secrets-key: {path}: key {number} does not have {_KEY_BYTES} bytes in Base64, "
-                "as `openssl rand -base64 32` prints them"
-            )
-    if not 1 <= len(keys) <= _KEYS_MAX:
-        raise StartupError(f"--secrets-key: {path} has {len(keys)} keys: use 1 to {_KEYS_MAX}")
-    return tuple(keys)
-
-
 class SecretCipher:
     """Encrypts with the first key that all control nodes have, and decrypts with any key.
 
-    Without keys, values are stored as plaintext.
+    If no control node has `--secrets-key`, a generated key encrypts. The members need not agree on
+    that key, because the transport sends it ahead of the log.
 
     Args:
-        keys: The keys of this control node. Each has 32 bytes.
+        keys: The keys of this control node. Without any keys, values are stored as plaintext.
     """
 
-    def __init__(self, keys: Sequence[bytes] = ()) -> None:
-        self._ciphers = {hashlib.sha256(key).hexdigest()[:_ID_LENGTH]: AESGCM(key) for key in keys}
+    def __init__(self, keys: Keyring | None = None) -> None:
+        keys = keys or Keyring()
+        self._ciphers = {_key_id(key): AESGCM(key) for key in keys.given}
+        self._generated = keys.generated
+        #: Returns whether all members store the generated keys that they receive.
+        self.may_generate: Callable[[], bool] = lambda: False
         #: Returns the other members of the cluster.
         self.members: Callable[[], Iterable[Member]] = tuple
         #: The ids of the keys that other members have reported since this process has started.
@@ -87,12 +52,25 @@ class SecretCipher:
 
     @property
     def key_ids(self) -> tuple[str, ...]:
-        """The ids of the keys. They are safe to share with other members."""
+        """The ids of the keys of `--secrets-key`. They are safe to share with other members."""
         return tuple(self._ciphers)
 
     def record_keys(self, member_id: MemberId, key_ids: Collection[str]) -> None:
         """Record which keys another member has."""
         self._reported[member_id] = frozenset(key_ids)
+
+    def generated_keys(self) -> tuple[bytes, ...]:
+        """Return the keys that each member must have before it gets more of the log."""
+        return self._generated.keys if self._generated is not None else ()
+
+    def store_generated_keys(self, keys: Iterable[bytes]) -> None:
+        """Store the generated keys of another member. Raises the errors of `GeneratedKeys.add`."""
+        if self._generated is not None:
+            self._generated.add(keys)
+
+    def _cipher(self, key_id: str) -> AESGCM | None:
+        generated = (AESGCM(key) for key in self.generated_keys() if _key_id(key) == key_id)
+        return self._ciphers.get(key_id) or next(generated, None)
 
     # ── Encryption ───────────────────────────────────────────────────────────────────────────
 
@@ -108,10 +86,11 @@ class SecretCipher:
             WrongStateError: The control nodes have different keys.
         """
         key_id = self._find_key()
-        if not key_id:
+        cipher = self._cipher(key_id)
+        if cipher is None:
             return text
         nonce = os.urandom(_NONCE_BYTES)
-        data = nonce + self._ciphers[key_id].encrypt(nonce, text.encode(), name.encode())
+        data = nonce + cipher.encrypt(nonce, text.encode(), name.encode())
         return f"{ENCRYPTED}{key_id}{base64.b64encode(data).decode()}"
 
     def decrypt(self, name: str, value: str) -> str:
@@ -123,9 +102,9 @@ class SecretCipher:
         if not value.startswith(ENCRYPTED):
             return value
         key_id = value[1 : _ID_LENGTH + 1]
-        cipher = self._ciphers.get(key_id)
+        cipher = self._cipher(key_id)
         if cipher is None:
-            raise _error(
+            raise missing_key(
                 "this control node cannot decrypt it: its --secrets-key does not have the key "
                 f"{key_id}"
             )
@@ -135,11 +114,11 @@ class SecretCipher:
             encrypted = data[_NONCE_BYTES:]
             return cipher.decrypt(nonce, encrypted, name.encode()).decode()
         except (InvalidTag, ValueError):
-            raise _error("its stored ciphertext is corrupt") from None
+            raise missing_key("its stored ciphertext is corrupt") from None
 
     def can_decrypt(self, value: str) -> bool:
         """Whether this control node has the key of a value."""
-        return not value.startswith(ENCRYPTED) or value[1 : _ID_LENGTH + 1] in self._ciphers
+        return not value.startswith(ENCRYPTED) or bool(self._cipher(value[1 : _ID_LENGTH + 1]))
 
     def record_unreadable(self, values: Collection[str]) -> None:
         """Record which values of the state this control node cannot decrypt."""
@@ -168,7 +147,7 @@ class SecretCipher:
     # ── Agreement of the control nodes ───────────────────────────────────────────────────────
 
     def _find_key(self) -> str:
-        """Return the key for new texts; empty if no control node has one.
+        """Return the key for new texts; empty if there is none.
 
         A member that has been unreachable since this process started is assumed to have all keys.
         Otherwise nobody could store a secret while a control node is down.
@@ -179,12 +158,22 @@ class SecretCipher:
             if all(key_id in keys for keys in known):
                 return key_id
         if not self._ciphers and not any(known):
+            return self._generated_key()
+        raise missing_key(self.describe_key_mismatch() or "the control nodes have no common key")
+
+    def _generated_key(self) -> str:
+        """Return the id of the cluster's own key; empty while an old member could not use it."""
+        if self._generated is None or not self.may_generate():
             return ""
-        raise _error(self.describe_key_mismatch() or "the control nodes have no common key")
+        return _key_id(self._generated.first())
 
     def common_key(self) -> str:
         """Return the first key that all members are known to have; empty if there is none."""
         reported = [self._reported.get(member.id, frozenset()) for member in self.members()]
+        if not self._ciphers and not any(reported):
+            # If the key cannot be written, whoever stores a secret gets the error.
+            with contextlib.suppress(WrongStateError):
+                return self._generated_key()
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 
     def describe_key_mismatch(self) -> str | None:
@@ -202,10 +191,10 @@ class SecretCipher:
         )
 
 
+def _key_id(key: bytes) -> str:
+    return hashlib.sha256(key).hexdigest()[:_ID_LENGTH]
+
+
 def login_name(login: RegistryLogin) -> str:
     """Return the associated data for encrypting a password. It differs from any secret's name."""
     return f"{login.project}\0{login.registry}"
-
-
-def _error(message: str) -> WrongStateError:
-    return WrongStateError(message, reason="SECRETS_KEY_MISSING")

@@ -18,7 +18,7 @@ from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
 from prism_control.node.leader import LeaderDuties
-from prism_control.node.membership import Membership
+from prism_control.node.membership import Membership, common_version
 from prism_control.node.peer_health import PeerHealth
 from prism_control.node.status import NodeStatus
 from prism_control.raft.config import CoreConfig
@@ -27,6 +27,7 @@ from prism_control.raft.types import Configuration, Member, MemberId, SnapshotRe
 from prism_control.scaling.provider import Providers
 from prism_control.state import commands
 from prism_control.state.failure_domains import Domain
+from prism_control.state.secrets import GENERATED_KEYS_VERSION
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore
@@ -111,6 +112,9 @@ class ClusterMember:
         )
         driver.changed = changed
         cipher.members = lambda: (m for m in driver.configuration.members if m.id != me.id)
+        cipher.may_generate = lambda: (
+            max(replica.machine.command_version, common_version(core)) >= GENERATED_KEYS_VERSION
+        )
         self._transport = Transport(
             identity.cluster_id,
             me,
@@ -119,6 +123,7 @@ class ClusterMember:
             self._start_snapshot_transfer,
             cipher.key_ids,
             self._domains[me.id],
+            cipher.generated_keys,
         )
         driver.on_configuration = self._update_members
         self.membership = Membership(driver, peers, replica, identity.cluster_id)
@@ -178,6 +183,7 @@ class ClusterMember:
             snapshots=self._snapshots,
             given_up=frozenset(self._identity.given_up),
             record_secrets_keys=self._cipher.record_keys,
+            store_generated_keys=self._cipher.store_generated_keys,
             record_errors=self._transport.record_errors,
             record_domain=self._record_domain,
         )

@@ -66,7 +66,7 @@ class Security:
         self.signer = NodeAuthority(settings.authority_key) if settings.authority_key else None
         if settings.makes_authority:
             listen = (each.host for each in (settings.raft, settings.api) if not each.is_wildcard)
-            if identity.cluster_id and not (settings.data_dir / "tls").exists():
+            if identity.cluster_id and not (settings.data_dir / "tls" / "authority.pem").exists():
                 logger.warning(
                     "this control node makes an authority now, although it belongs to a cluster "
                     "already: if it ran with --insecure, --tls-cert or on loopback, and is to go "

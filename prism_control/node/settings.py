@@ -16,7 +16,7 @@ from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.data.histories.archiver import ArchiveDelays
 from prism_control.driver.compaction import TRAILING_ENTRIES, SnapshotPolicy
-from prism_control.encoding.secret_cipher import read_keys
+from prism_control.encoding.secret_keys import GeneratedKeys, Keyring, read_keys
 from prism_daemon_base import settings
 from prism_daemon_base.audit import AuditLog
 
@@ -69,7 +69,7 @@ class NodeSettings:
         operator_token: A token that gets the operator role; empty if there is none.
         agent_flags: Further flags for the agent beside this node; None means that it starts no
             agent.
-        secrets_keys: The keys that encrypt secrets; none: secrets are not encrypted.
+        secrets_keys: The keys that encrypt secrets.
     """
 
     name: str
@@ -87,7 +87,7 @@ class NodeSettings:
     snapshots: SnapshotPolicy
     audit: AuditLog | None
     login: LoginConfigFile | None
-    secrets_keys: tuple[bytes, ...] = field(repr=False)
+    secrets_keys: Keyring = field(repr=False)
     providers: Path
     copies: int
     archive_delays: ArchiveDelays
@@ -144,7 +144,10 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         snapshots=SnapshotPolicy(entries, trailing_entries=min(entries // 5, TRAILING_ENTRIES)),
         audit=audit,
         login=LoginConfigFile(Path(flags["login_config"])) if flags["login_config"] else None,
-        secrets_keys=read_keys(Path(flags["secrets_key"])) if flags["secrets_key"] else (),
+        secrets_keys=Keyring(
+            read_keys(Path(flags["secrets_key"])) if flags["secrets_key"] else (),
+            GeneratedKeys(Path(flags["data_dir"])),
+        ),
         providers=Path(flags["providers"]),
         copies=flags["copies"],
         archive_delays=ArchiveDelays(flags["archive_delay"], flags["cleanup_delay"]),

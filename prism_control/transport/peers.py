@@ -9,6 +9,7 @@ import random
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 import grpc.aio
@@ -65,6 +66,7 @@ class PeerLink:
         unreachable: Called when messages to the peer were lost.
         disconnected: Called when an established stream has ended.
         peer_errors: Returns what each request reports about the peers of this member.
+        generated_keys: Returns the keys for secrets that the peer needs before further messages.
     """
 
     def __init__(
@@ -74,7 +76,11 @@ class PeerLink:
         unreachable: Callable[[MemberId], None],
         disconnected: Callable[[MemberId], None],
         peer_errors: Callable[[], Sequence[raft_pb2.PeerError]] = tuple,
+        generated_keys: Callable[[], tuple[bytes, ...]] = tuple,
     ) -> None:
+        self._generated_keys = generated_keys
+        #: The keys that the current stream has carried.
+        self._sent_keys: tuple[bytes, ...] = ()
         self._peer_errors = peer_errors
         self._hello = hello
         self.address = address
@@ -117,6 +123,9 @@ class PeerLink:
                 time_ms=time.time_ns() // 1_000_000,
                 peer_errors=self._peer_errors(),
             )
+            if (keys := self._generated_keys()) != self._sent_keys:
+                request.generated_keys.extend(keys)
+                self._sent_keys = keys
             self._stream.write_now(request.SerializeToString())
 
     @property
@@ -207,6 +216,7 @@ class PeerLink:
             self.ended_s = time.monotonic()
         self._stream = None
         self.connected = False
+        self._sent_keys = ()
         self._heartbeat = None
         self._queue.clear()
         self._unreachable(self._hello.receiver)
@@ -241,6 +251,7 @@ class Transport:
             address; the address is empty if it is not known.
         secrets_key_ids: Sent in every hello.
         domain: The machine and the zone of this member. Sent in every hello.
+        generated_keys: Returns the cluster's own keys for secrets. Only members get them.
     """
 
     def __init__(
@@ -252,7 +263,9 @@ class Transport:
         send_snapshot: Callable[[SnapshotRequest, str], None],
         secrets_key_ids: Sequence[str] = (),
         domain: tuple[str, str] = ("", ""),
+        generated_keys: Callable[[], tuple[bytes, ...]] = tuple,
     ) -> None:
+        self._generated_keys = generated_keys
         self._machine, self._zone = domain
         self._secrets_key_ids = secrets_key_ids
         self._cluster_id = cluster_id
@@ -337,8 +350,12 @@ class Transport:
                     self._unreachable,
                     self._link_disconnected,
                     lambda: self.own_errors,
+                    partial(self._keys_for, member_id),
                 )
                 self._links[member_id] = (link, self._tasks.create_task(link.run()))
+
+    def _keys_for(self, member_id: MemberId) -> tuple[bytes, ...]:
+        return self._generated_keys() if member_id in self._members else ()
 
     def hello(self, receiver: MemberId) -> raft_pb2.Hello:
         """Return the message that identifies this member to `receiver`."""

@@ -4,9 +4,12 @@ import base64
 import os
 import re
 import secrets
+import shutil
 from pathlib import Path
 
 from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode, logs_on_failure
+from tests.rigs.programs import run_prismd
 from tests.rigs.runbooks import commands, run
 from tests.rigs.waiting import wait_for
 
@@ -60,3 +63,48 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
         node.call("CreateSecret", name="KEY", value=value, replace=True)
         assert files_with(node.data, value) == []
         assert value not in node.log
+
+
+def test_a_cluster_without_a_key_makes_one_that_all_members_get(tmp_path: Path) -> None:
+    value = secrets.token_hex(16)
+    backup = tmp_path / "backup"
+    with Cluster(tmp_path / "nodes", 1) as made:
+        first = made.control
+        first.call("CreateSecret", name="KEY", value=value)
+        for name in ("n2", "n3"):
+            made.nodes.append(ControlNode(tmp_path / name, name, [f"--join={first.raft}"]).start())
+        made.wait_healthy()
+        for node in made.nodes[1:]:
+            wait_for("its key", (node.data / "tls/secrets.key").exists)
+        first.stop()
+        leader = made.leader()
+        # Only the same value is accepted without `replace`. So the new leader can decrypt it.
+        leader.call("CreateSecret", name="KEY", value=value)
+        backup.write_bytes(b"".join(part.data for part in leader.call("Backup")))
+    (key,) = {(node.data / "tls/secrets.key").read_bytes() for node in made.nodes}
+    for text in (value.encode(), key.strip(), base64.b64decode(key)):
+        assert text not in backup.read_bytes()
+    assert files_with(tmp_path, value) == []
+
+    fresh = ControlNode(tmp_path / "fresh", "fresh")
+    flags = (f"--data-dir={fresh.data}", f"--raft={fresh.raft}", f"--api={fresh.api}")
+    run_prismd("restore", f"--from={backup}", "--name=fresh", *flags)
+    shutil.copytree(leader.data / "tls", fresh.data / "tls")
+    with logs_on_failure(fresh):
+        fresh.start().wait_ready()
+        assert fresh.reason("CreateSecret", name="KEY", value="other") == "ALREADY_EXISTS"
+        fresh.call("CreateSecret", name="KEY", value=value)
+
+
+def test_plain_secrets_are_encrypted_when_the_last_member_is_upgraded(tmp_path: Path) -> None:
+    value = secrets.token_hex(16)
+    old = "from prism_control.state import commands\ncommands.VERSION = 1"
+    with Cluster(tmp_path, 1, prelude=old) as made:
+        node = made.control
+        node.call("CreateSecret", name="KEY", value=value)
+        assert files_with(node.data, value)
+        node.stop()
+        node.program = ControlNode(tmp_path, "new").program
+        node.start().wait_ready()
+        wait_for("the encryption", lambda: "encrypted 1 secrets and passwords" in node.log)
+        node.call("CreateSecret", name="KEY", value=value)

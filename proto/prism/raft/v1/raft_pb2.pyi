@@ -523,6 +523,7 @@ class ExchangeRequest(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     PEER_ERRORS_FIELD_NUMBER: _builtins.int
+    GENERATED_KEYS_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """Wall clock of the sender, in milliseconds since 1970. The leader uses the median of all clocks.
     0 in the first request.
@@ -541,6 +542,12 @@ class ExchangeRequest(_message.Message):
         them.
         """
 
+    @_builtins.property
+    def generated_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys for secrets that the cluster has made for itself, unless this stream has carried them
+        already. The receiver stores them before it handles `messages`, whose entries may need them.
+        """
+
     def __init__(
         self,
         *,
@@ -548,10 +555,11 @@ class ExchangeRequest(_message.Message):
         messages: _abc.Iterable[Global___RaftMessage] | None = ...,
         time_ms: _builtins.int = ...,
         peer_errors: _abc.Iterable[Global___PeerError] | None = ...,
+        generated_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "peer_errors", b"peer_errors", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generated_keys", b"generated_keys", "hello", b"hello", "messages", b"messages", "peer_errors", b"peer_errors", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from prism_contract.errors import StartupError, WrongStateError
-from prism_control.encoding.secret_cipher import SecretCipher, login_name, read_keys
+from prism_control.encoding.secret_cipher import SecretCipher, login_name
+from prism_control.encoding.secret_keys import GeneratedKeys, Keyring, read_keys
 from prism_control.raft.types import Member
 from prism_control.state.secrets import RegistryLogin
 
@@ -17,23 +18,23 @@ OTHERS = [Member(2, "node2", "", ""), Member(3, "node3", "", "")]
 
 def cluster(keys: tuple[bytes, ...], *others: tuple[bytes, ...] | None) -> SecretCipher:
     """Return the cipher of a member that knows the keys of the others; None: they are not known."""
-    cipher = SecretCipher(keys)
+    cipher = SecretCipher(Keyring(keys))
     cipher.members = lambda: OTHERS[: len(others)]
     for member, known in zip(OTHERS, others, strict=False):
         if known is not None:
-            cipher.record_keys(member.id, SecretCipher(known).key_ids)
+            cipher.record_keys(member.id, SecretCipher(Keyring(known)).key_ids)
     return cipher
 
 
 def test_only_the_same_name_and_key_decrypt_a_value() -> None:
-    cipher = SecretCipher([OLD])
+    cipher = SecretCipher(Keyring([OLD]))
     first, second = (cipher.encrypt("evals/KEY", "hunter2") for _ in range(2))
     assert first != second
     assert "hunter2" not in first
     assert cipher.decrypt("evals/KEY", first) == "hunter2"
     with pytest.raises(WrongStateError, match="corrupt"):
         cipher.decrypt("KEY", first)
-    for other in (SecretCipher([NEW]), SecretCipher()):
+    for other in (SecretCipher(Keyring([NEW])), SecretCipher()):
         with pytest.raises(WrongStateError, match="does not have the key"):
             other.decrypt("evals/KEY", first)
 
@@ -44,14 +45,14 @@ def test_a_login_and_a_secret_cannot_take_each_others_place() -> None:
 
 
 def test_the_first_key_encrypts_and_all_decrypt() -> None:
-    before = SecretCipher([OLD]).encrypt("KEY", "hunter2")
-    both = SecretCipher([NEW, OLD])
+    before = SecretCipher(Keyring([OLD])).encrypt("KEY", "hunter2")
+    both = SecretCipher(Keyring([NEW, OLD]))
     assert both.decrypt("KEY", before) == "hunter2"
-    assert SecretCipher([NEW]).decrypt("KEY", both.encrypt("KEY", "hunter2")) == "hunter2"
+    assert SecretCipher(Keyring([NEW])).decrypt("KEY", both.encrypt("KEY", "hunter2")) == "hunter2"
 
 
 def test_a_key_is_used_when_all_members_have_it() -> None:
-    old, new = (SecretCipher([key]).key_ids[0] for key in (OLD, NEW))
+    old, new = (SecretCipher(Keyring([key])).key_ids[0] for key in (OLD, NEW))
     for others, expected in (
         (((NEW, OLD), (OLD,)), old),
         (((NEW, OLD), (NEW, OLD)), new),
@@ -98,3 +99,25 @@ def test_an_invalid_file_is_refused_without_its_text(tmp_path: Path, text: str) 
     assert not text or text not in refused.value.message
     with pytest.raises(StartupError, match="openssl rand"):
         read_keys(tmp_path / "missing")
+
+
+def test_a_key_is_generated_only_when_all_members_can_receive_it(tmp_path: Path) -> None:
+    cipher = SecretCipher(Keyring((), GeneratedKeys(tmp_path)))
+    assert cipher.encrypt("KEY", "text") == "text"
+    assert cipher.common_key() == ""
+    cipher.may_generate = lambda: True
+    assert cipher.needs_reencryption("text", cipher.common_key())
+    stored = cipher.encrypt("KEY", "text")
+    assert "text" not in stored
+    # After a restart, a key of the operator takes over.
+    later = SecretCipher(Keyring([bytes(32)], GeneratedKeys(tmp_path)))
+    assert later.decrypt("KEY", stored) == "text"
+    assert later.needs_reencryption(stored, later.common_key())
+
+
+def test_nothing_is_stored_with_a_key_that_is_not_on_the_disk(tmp_path: Path) -> None:
+    cipher = SecretCipher(Keyring((), GeneratedKeys(tmp_path / "missing")))
+    cipher.may_generate = lambda: True
+    assert cipher.common_key() == ""
+    with pytest.raises(WrongStateError, match="cannot write"):
+        cipher.encrypt("KEY", "text")

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from prism_control.encoding.secret_cipher import SecretCipher, login_name
+from prism_control.encoding.secret_keys import Keyring
 from prism_control.node.reencryption import keep_encrypted
 from prism_control.state import commands as c
 from prism_control.state.secrets import TICKET_KEY, PutSecret, RegistryLogin, SecretRow
@@ -17,7 +18,7 @@ NEW = b"n" * 32
 
 async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() -> None:
     leader = Driver()
-    old = SecretCipher([OLD])
+    old = SecretCipher(Keyring([OLD]))
     login = RegistryLogin("ghcr.io", "me", "password")
     leader.run(
         PutSecret(SecretRow("A", old.encrypt("ANOTHER", "hunter2"))),
@@ -32,9 +33,11 @@ async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() ->
     batcher = Mock(submit=submit, clock=Mock(now_ms=lambda: leader.now_ms + 60_000))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0):  # ends it at its first pause
-            await keep_encrypted(SecretCipher([NEW, OLD]), Mock(machine=leader.machine), batcher)
+            await keep_encrypted(
+                SecretCipher(Keyring([NEW, OLD])), Mock(machine=leader.machine), batcher
+            )
     assert submit.await_count == 3
-    new = SecretCipher([NEW])
+    new = SecretCipher(Keyring([NEW]))
     texts = [
         new.decrypt(row.name, row.value) for row in leader.machine.secrets() if row.name not in "AB"
     ]

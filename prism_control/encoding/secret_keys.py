@@ -1,0 +1,125 @@
+"""The files with the keys for secrets: that of `--secrets-key`, and the cluster's own.
+
+See docs/adr/0073.
+"""
+
+import base64
+import binascii
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from prism_contract.errors import StartupError, WrongStateError
+from prism_daemon_base.files import sync_directory, write_atomically
+
+#: Keys have 256 bits. A key of another size prevents the start.
+_KEY_BYTES: Final = 32
+#: The maximum number of keys in one file. Two keys are enough for a key rotation.
+_KEYS_MAX: Final = 16
+#: Only this much of the file with the keys is read.
+_FILE_BYTES_MAX: Final = 4096
+
+
+def read_keys(path: Path, flag: str = "--secrets-key") -> tuple[bytes, ...]:
+    """Return the keys in a file: one on each line, in Base64.
+
+    Args:
+        path: The file.
+        flag: The flag that has led to the file, for errors.
+
+    Raises:
+        StartupError: The file cannot be read, has an invalid line, or all users can read it.
+    """
+    try:
+        with path.open("rb") as file:
+            is_public = os.fstat(file.fileno()).st_mode & stat.S_IROTH
+            data = file.read(_FILE_BYTES_MAX)
+    except OSError as error:
+        raise StartupError(
+            f"{flag}: {path}: {error.strerror}: copy the file of another control node, or "
+            f"create the first one with: (umask 077; openssl rand -base64 32 >{path})"
+        ) from None
+    if is_public:
+        raise StartupError(f"{flag}: all users can read {path}: run chmod 600 {path}")
+    keys = []
+    for number, line in enumerate(data.split(), start=1):
+        try:
+            keys.append(base64.b64decode(line, validate=True))
+        except binascii.Error:
+            keys.append(b"")
+        if len(keys[-1]) != _KEY_BYTES:
+            raise StartupError(
+                f"{flag}: {path}: key {number} does not have {_KEY_BYTES} bytes in Base64, "
+                "as `openssl rand -base64 32` prints them"
+            )
+    if not 1 <= len(keys) <= _KEYS_MAX:
+        raise StartupError(f"{flag}: {path} has {len(keys)} keys: use 1 to {_KEYS_MAX}")
+    return tuple(keys)
+
+
+class GeneratedKeys:
+    """The keys that a cluster without `--secrets-key` has made for itself.
+
+    There is normally one. A second one appears if a leader had not received the first.
+
+    Args:
+        data_dir: The data directory. The file is beside the key of the certificate authority.
+
+    Attributes:
+        keys: Sorted, so that all members prefer the same one. They are all on the disk.
+
+    Raises:
+        StartupError: The file exists, but cannot be used.
+    """
+
+    def __init__(self, data_dir: Path) -> None:
+        self._path = data_dir / "tls" / "secrets.key"
+        found = read_keys(self._path, "--data-dir") if os.access(self._path, os.F_OK) else ()
+        self.keys = tuple(sorted(found))
+
+    def first(self) -> bytes:
+        """Return the key for new texts, and make it if there is none. Raises like `add`."""
+        if not self.keys:
+            self.add([os.urandom(_KEY_BYTES)])
+        return self.keys[0]
+
+    def add(self, keys: Iterable[bytes]) -> None:
+        """Store the keys that are new. That blocks, but normally happens only once.
+
+        Raises:
+            WrongStateError: The keys are invalid, or cannot be written.
+        """
+        merged = tuple(sorted({*self.keys, *keys}))
+        if merged == self.keys:
+            return
+        if len(merged) > _KEYS_MAX or any(len(key) != _KEY_BYTES for key in merged):
+            raise missing_key(f"{self._path} can have {_KEYS_MAX} keys of {_KEY_BYTES} bytes")
+        lines = b"".join(base64.b64encode(key) + b"\n" for key in merged)
+        try:
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(self._path.parent.parent)
+            write_atomically(self._path, lines, durable=True)
+        except OSError as error:
+            raise missing_key(f"cannot write {self._path}: {error.strerror}") from None
+        self.keys = merged
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """All keys of a control node.
+
+    Attributes:
+        given: The keys of `--secrets-key`. Each has 32 bytes.
+        generated: The cluster's own keys.
+    """
+
+    given: Sequence[bytes] = field(default=(), repr=False)
+    generated: GeneratedKeys | None = None
+
+
+def missing_key(message: str) -> WrongStateError:
+    """Return the error for a value that cannot be encrypted or decrypted."""
+    return WrongStateError(message, reason="SECRETS_KEY_MISSING")
