@@ -409,6 +409,13 @@ def down(*, deletes_data: bool = False) -> None:
         print("No cluster is running.")
         return
     check_owner()
+    if not deletes_data and (RUN / "settings").stat().st_uid != os.geteuid():
+        # Root would write records of sandboxes that the owner's agents cannot read.
+        raise ClusterError(f"the cluster in {RUN} runs without root: stop it without sudo")
+    farewell = f"The cluster is down. Its data stays in {RUN}; to delete it: {delete_command()}"
+    if not deletes_data and settings.get("is_down") and not running_daemons():
+        print(farewell)  # This needs no prism-agent, which `make clean` may have deleted.
+        return
     started = started_daemons()
     agents = [name for name in started if name.startswith("agent")]
     # Agents stop first, so that they can still report to the control nodes.
@@ -428,7 +435,8 @@ def down(*, deletes_data: bool = False) -> None:
         print("  deleting the files of the cluster")
         delete_files()
     else:
-        print(f"The cluster is down. Its data stays in {RUN}; to delete it: {delete_command()}")
+        write_settings({**settings, "is_down": True})  # until `up` writes its own settings
+        print(farewell)
 
 
 def down_command() -> str:

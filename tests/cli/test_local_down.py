@@ -1,5 +1,6 @@
 """`prismctl down --delete-data` leaves nothing in the user's settings."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -38,6 +39,35 @@ def test_the_daemon_of_another_user_is_not_stopped(
     monkeypatch.setattr("os.geteuid", lambda: tmp_path.stat().st_uid + 1)
     with pytest.raises(cluster.ClusterError, match="run this as "):
         cluster.stop("agent1")
+
+
+def test_root_does_not_stop_the_sandboxes_of_a_users_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "RUN", tmp_path)
+    cluster.write_settings({"base": None})
+    if os.geteuid() == 0:
+        os.chown(tmp_path / "settings", 1000, -1)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    with pytest.raises(cluster.ClusterError, match="stop it without sudo"):
+        cluster.down()
+
+
+def test_only_a_finished_down_is_not_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second `make clean` has no prism-agent."""
+    monkeypatch.setattr(cluster, "RUN", tmp_path)
+    cluster.write_settings({"base": None})
+    (tmp_path / "agent1.json").write_text('{"pid": 99999999, "start_time": null}')
+    stop = Mock(side_effect=[cluster.ClusterError("busy"), None])
+    monkeypatch.setattr(cluster, "stop_sandboxes", stop)
+    monkeypatch.setattr(cluster, "NODES", tmp_path / "nodes")
+    with pytest.raises(cluster.ClusterError, match="busy"):
+        cluster.down()
+    cluster.down()
+    cluster.down()
+    assert stop.call_count == 2
 
 
 def test_the_script_of_make_down_needs_no_packages() -> None:
