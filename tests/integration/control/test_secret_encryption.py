@@ -7,6 +7,8 @@ import secrets
 import shutil
 from pathlib import Path
 
+from prism.cluster.v1 import cluster_pb2
+
 from tests.rigs.cluster import Cluster
 from tests.rigs.control_node import ControlNode, logs_on_failure
 from tests.rigs.programs import run_prismd
@@ -76,8 +78,12 @@ def test_a_cluster_without_a_key_makes_one_that_all_members_get(tmp_path: Path) 
         made.wait_healthy()
         for node in made.nodes[1:]:
             wait_for("its key", (node.data / "tls/secrets.key").exists)
-        first.stop()
-        leader = made.leader()
+        learner = cluster_pb2.CONTROL_NODE_ROLE_LEARNER
+        wait_for(
+            "all vote", lambda: all(it.role != learner for it in first.cluster().control_nodes)
+        )
+        leader = made.nodes[1]
+        leader.take_lead()
         # Only the same value is accepted without `replace`. So the new leader can decrypt it.
         leader.call("CreateSecret", name="KEY", value=value)
         backup.write_bytes(b"".join(part.data for part in leader.call("Backup")))
