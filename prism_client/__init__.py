@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from prism_client.aio.results import ExecTimeoutError as ExecTimeoutError
     from prism_client.aio.results import LeaseExpiredError as LeaseExpiredError
     from prism_client.aio.results import Output as Output
+    from prism_client.aio.results import OutputTooLargeError as OutputTooLargeError
     from prism_client.aio.results import Result as Result
     from prism_client.aio.results import Usage as Usage
     from prism_client.aio.sandbox import AsyncSandbox as AsyncSandbox
@@ -102,7 +103,8 @@ _MODULES = {
         "WarmedImage"
     ),
     "prism_client.aio.results": (
-        "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output Result Usage"
+        "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output "
+        "OutputTooLargeError Result Usage"
     ),
     "prism_client.aio.grading": "Submission SubmissionError",
     "prism_client.aio.histories": "AsyncHistories AsyncStep",

@@ -24,6 +24,8 @@ def play(sandbox: Sandbox, turns: list[dict], save: Callable) -> None:
         try:
             result = sandbox.exec(command, session="main", timeout=60, output_limit=16_000)
         except ExecTimeoutError as error:
+            if error.origin == "cluster":
+                raise
             result = error.result
         cut = "[the beginning is missing]\n" if result.is_truncated else ""
         output = f"{cut}{result.stdout}{result.stderr}exit status {result.exit_code}"

@@ -191,12 +191,18 @@ class Container:
         while not is_done() and self.status != "removed":
             await self.changed.wait()
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the cluster has ended the last run of the container."""
+        return self.exit_code == EXIT_LOST and bool(self.error)
+
     def running_box(self) -> Box:
         """Return the sandbox. Raise DockerError if the container is not running or is paused."""
         if self.status == "paused":
             raise DockerError(409, f"container {self.id} is paused, unpause the container first")
         if self.status != "running" or self.box is None:
-            why = f": {self._unreported_loss}" if self._unreported_loss else ""
+            loss = self._unreported_loss or (self.error if self.is_lost else "")
+            why = f": {loss}" if loss else ""
             raise DockerError(409, f"container {self.id} is not running{why}")
         return self.box
 
@@ -415,10 +421,6 @@ class Container:
             if received.reason in start_errors.REASONS:
                 report = self.output.log[-1].data if self.output.log else b""
                 self.error = start_errors.explain_exit(start, received.reason, report)
-            elif received.reason in ("SANDBOX_ENDED", "DATA_UNAVAILABLE") and self.exit_code:
-                await self._record_lost(f"{received.reason}: {await box.handle.explain()}")
-            elif received.reason == "LEASE_EXPIRED":
-                await self._record_lost("LEASE_EXPIRED: an outage of the cluster has held it up")
         except PrismError as error:
             if error.reason == SandboxRestoredError.reason:
                 self._unreported_loss = f"Prism has ended the container: {error.message}"

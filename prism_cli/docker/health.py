@@ -12,7 +12,7 @@ from prism_cli.docker.box import Box
 from prism_cli.docker.values import Fields, format_time
 from prism_client.aio.connection import send_known_recoveries
 from prism_client.aio.options import to_duration
-from prism_contract.causes import ALL_RECOVERIES, TIMEOUT_REASONS
+from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
 
 #: Docker's default for the time between two checks.
@@ -111,7 +111,7 @@ class Health:
                 output = (output + received.data)[:_OUTPUT_BYTES_MAX]
         finally:
             stream.close()
-        has_timed_out = received.reason in TIMEOUT_REASONS
+        has_timed_out = received.reason == "TIMEOUT"
         self._results.append(
             {
                 "Start": format_time(begin_ns),

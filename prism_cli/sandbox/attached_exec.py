@@ -19,7 +19,7 @@ from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
 from prism_cli.terminal.local import DetachKeys, LocalTerminal, ScreenModes, misses_input
 from prism_cli.terminal.output import write_all
-from prism_client.aio.results import Usage
+from prism_client.aio.results import Usage, exit_code_of
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.spec_texts import misses_network
 from prism_client.sync.client import Client
@@ -43,15 +43,7 @@ _ATTACH_HINTS: Final = {
 EXPLANATIONS: Final = {
     "OUT_OF_MEMORY": "killed, because the sandbox's memory was full; create it with a larger "
     "--memory",
-    "DATA_UNAVAILABLE": "files of the image could not be read while it ran; see prismctl sandbox "
-    "explain (DATA_UNAVAILABLE: the cluster has caused this, so try again in a new sandbox)",
-    "LEASE_EXPIRED": "failed after it was held up, because its node could not reach the control "
-    "plane (LEASE_EXPIRED: the cluster has caused this, so try again)",
     "TIMEOUT": "killed, because the time of --timeout has passed",
-    "NODE_OVERLOADED": "killed, because the time of --timeout has passed while it waited for a CPU "
-    "(NODE_OVERLOADED: the cluster has caused this, so try again, or use --reserved-cpu)",
-    "SANDBOX_ENDED": "ended together with its sandbox (SANDBOX_ENDED); see prismctl sandbox "
-    "explain",
     "CPU_TIME_EXCEEDED": "killed, because it has used more than --cpu-time",
     "DISCONNECTED": f"killed, because it had no client for {DISCONNECT_GRACE_S:.0f} s "
     "(--on-disconnect kill)",
@@ -365,7 +357,7 @@ def run_attached(
         shows_usage: Whether to print the resource usage of the sandbox during the command.
     """
     ended = attached.run()
-    status: int = ended.exit_code or (128 + ended.signal if ended.signal else 0)
+    status = exit_code_of(ended)
     program = argv[0] if argv else "the command"
     # If a command cannot start, its output says why.
     if ended.reason not in ("", "NOT_FOUND", "NOT_EXECUTABLE"):

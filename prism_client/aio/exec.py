@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -10,7 +11,16 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.copying import check_size
 from prism_client.aio.options import encode_text
-from prism_client.aio.results import Output, Result, Usage
+from prism_client.aio.results import (
+    Output,
+    OutputTooLargeError,
+    Result,
+    check_cluster_faults,
+    check_exit,
+    exit_code_of,
+    is_spoiled,
+    result_of,
+)
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
@@ -81,8 +91,13 @@ class AsyncExec(HintsMixin):
 
     @property
     def exit_code(self) -> int | None:
-        """Exit status, as in `Result`; None until `wait` or the iteration has seen the end."""
-        return None if self._exit is None else _exit_code(self._exit)
+        """Exit status, as in `Result`; None until `wait` or the iteration has seen the end.
+
+        A command that the cluster has spoiled has none: `wait` and the iteration raise an error.
+        """
+        if self._exit is None or is_spoiled(self._exit.reason):
+            return None
+        return exit_code_of(self._exit)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"
@@ -93,6 +108,11 @@ class AsyncExec(HintsMixin):
         with self._reading():
             while (output := await self._receive()) is not None:
                 yield output
+        self._check_exit()
+
+    def _check_exit(self) -> None:
+        if self._exit is not None:
+            check_exit(self._exit, self._stream.timeout_s)
 
     async def lines(self) -> AsyncIterator[str]:
         """Yield the output line by line, without line endings.
@@ -123,6 +143,7 @@ class AsyncExec(HintsMixin):
                 if line := self._line:
                     self._line = bytearray()
                     yield line.decode(errors="replace")
+                self._check_exit()
                 return
 
     def _release_line_buffer(self) -> None:
@@ -190,7 +211,7 @@ class AsyncExec(HintsMixin):
                         size -= len(self._unread.pop(0).data)
                         self._is_unread_truncated = True
 
-    async def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
+    async def wait(self, *, output_limit: int | None = None) -> Result:
         """Wait for the end of the command, and return how it ended.
 
         The result contains the output that was not already read by iterating. A cancelled wait
@@ -198,13 +219,19 @@ class AsyncExec(HintsMixin):
 
         Args:
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
-                If there is more output, its beginning is dropped.
+                If there is more output, its beginning is dropped. Default: more than 64 MiB is an
+                error.
 
         Raises:
+            OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
+            DataUnavailableError: Files of the image could not be read while the command ran.
+            LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
+            ExecTimeoutError: The load of the node has caused a timeout. Other timeouts are results.
             SandboxGoneError: The sandbox ended during the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
         buffers: dict[_Stream, bytearray] = {"stdout": bytearray(), "stderr": bytearray()}
+        limit = OUTPUT_LIMIT_BYTES if output_limit is None else output_limit
         is_truncated = self._is_unread_truncated
         self._release_line_buffer()
 
@@ -219,28 +246,25 @@ class AsyncExec(HintsMixin):
                 while (output := await self._receive()) is not None:
                     tail = buffers[output.stream]
                     tail += output.data
-                    if len(tail) > output_limit:
-                        del tail[: len(tail) - output_limit]
+                    if len(tail) > limit:
+                        del tail[: len(tail) - limit]
                         is_truncated = True
         except BaseException:
             self._unread[:0] = (Output(name, bytes(data)) for name, data in buffers.items() if data)
             self._is_unread_truncated = is_truncated
             raise
-        ended = self._exit or pb.ExecExit()
-        return Result(
-            exit_code=_exit_code(ended),
+        result = replace(
+            result_of(self._exit or pb.ExecExit()),
             stdout_bytes=bytes(buffers["stdout"]),
             stderr_bytes=bytes(buffers["stderr"]),
-            signal=ended.signal,
-            reason=ended.reason,
             is_truncated=is_truncated or self._stream.missed_bytes > 0,
-            step=ended.step or None,
-            usage=Usage.from_exit(ended),
         )
+        check_cluster_faults(result, self._stream.timeout_s)
+        if is_truncated and output_limit is None:
+            raise OutputTooLargeError(result, limit)
+        return result
 
-    async def communicate(
-        self, data: str | bytes, *, output_limit: int = OUTPUT_LIMIT_BYTES
-    ) -> Result:
+    async def communicate(self, data: str | bytes, *, output_limit: int | None = None) -> Result:
         """Send data to standard input, close it, and wait for the end of the command.
 
         The command must have been started with `stdin=True`.
@@ -387,7 +411,3 @@ async def kill_if_started(connection: Connection, start: pb.ExecStart) -> None:
                 lambda it: it.sandboxes.KillExec, request, _EARLY_KILL_TIMEOUT_S
             )
         )
-
-
-def _exit_code(ended: pb.ExecExit) -> int:
-    return ended.exit_code or (128 + ended.signal if ended.signal else 0)

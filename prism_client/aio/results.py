@@ -12,11 +12,11 @@ from prism_contract.causes import (
     DATA_UNAVAILABLE,
     LEASE_EXPIRED,
     NODE_OVERLOADED,
-    TIMEOUT_REASONS,
     explain_unavailable_data,
 )
 from prism_contract.errors import RECREATE
 from prism_contract.limits import MIB
+from prism_contract.origins import origin_of
 
 StreamName = Literal["stdout", "stderr"]
 
@@ -115,10 +115,8 @@ class Result(HintsMixin):
         stderr_bytes: Standard error.
         signal: Number of the signal that ended the command; otherwise 0.
         reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, CPU_TIME_EXCEEDED, NOT_FOUND,
-            NOT_EXECUTABLE or DISCONNECTED. Three more are faults of the cluster. NODE_OVERLOADED is
-            a timeout that the node's load has caused. DATA_UNAVAILABLE can come with any exit
-            status: files of the image could not be read while the command ran. LEASE_EXPIRED: the
-            command has failed after an outage had held it up. Otherwise empty.
+            NOT_EXECUTABLE or DISCONNECTED. Otherwise empty. Only the `result` of an error can have
+            a fault of the cluster: NODE_OVERLOADED, DATA_UNAVAILABLE or LEASE_EXPIRED.
         is_truncated: Whether the beginning of the output is missing, because there was more than
             the limit.
         step: The number of its step in the history of the sandbox; None if there is no history.
@@ -145,6 +143,22 @@ class Result(HintsMixin):
     def stderr(self) -> str:
         """Standard error as text. Bytes that are not UTF-8 are replaced."""
         return self.stderr_bytes.decode(errors="replace")
+
+
+def result_of(ended: pb.ExecExit) -> Result:
+    """Return how a command ended, without its output."""
+    return Result(
+        exit_code=exit_code_of(ended),
+        signal=ended.signal,
+        reason=ended.reason,
+        step=ended.step or None,
+        usage=Usage.from_exit(ended),
+    )
+
+
+def exit_code_of(ended: pb.ExecExit) -> int:
+    """Return the exit status of a command, as a shell would."""
+    return ended.exit_code or (128 + ended.signal if ended.signal else 0)
 
 
 def describe_failure(result: Result) -> str:
@@ -188,19 +202,37 @@ def check_time_limits(result: Result, timeout_s: float | None) -> None:
         error = ExecTimeoutError("the command used more CPU time than its cpu_time", result)
         error.reason = CPU_TIME_EXCEEDED
         raise error
-    if result.reason in TIMEOUT_REASONS:
-        # Root in a virtual machine can report this reason for a command without a timeout.
-        limit = "its time limit" if timeout_s is None else f"{timeout_s:g} s"
-        error = ExecTimeoutError(f"the command took longer than {limit}", result)
-        if result.reason == NODE_OVERLOADED:
-            error.reason = NODE_OVERLOADED
-            error.metadata = {"retry": RECREATE}
-            error.message += " on an overloaded node; try again, or reserve CPU for the sandbox"
-        raise error
+    if result.reason == "TIMEOUT":
+        raise ExecTimeoutError(_describe_timeout(timeout_s), result)
+
+
+def _describe_timeout(timeout_s: float | None) -> str:
+    # A client that only attaches does not know the limit.
+    limit = "its time limit" if timeout_s is None else f"{timeout_s:g} s"
+    return f"the command took longer than {limit}"
+
+
+class OutputTooLargeError(ClientError):
+    """A command has written more than a result holds by default, and no `output_limit` was given.
+
+    Attributes:
+        result: How the command ended, with the end of its output.
+    """
+
+    reason = "OUTPUT_TOO_LARGE"
+
+    def __init__(self, result: Result, limit: int) -> None:
+        super().__init__(
+            f"the command ended with status {result.exit_code}, but has written more than "
+            f"{limit // MIB} MiB; set output_limit, or read the output while the command runs"
+        )
+        self.result = result
 
 
 class DataUnavailableError(ClientError):
-    """A command failed while files of its image could not be read. The cluster has caused this.
+    """Files of an image could not be read while a command ran. The cluster has caused this.
+
+    The exit status can be 0, because a pipe or a test runner can hide the failed read.
 
     Attributes:
         result: How the command ended, with its output.
@@ -228,15 +260,43 @@ class LeaseExpiredError(ClientError):
     def __init__(self, result: Result) -> None:
         super().__init__(
             f"an outage of the cluster has held up a command, and {describe_failure(result)}; "
-            "try again in a new sandbox",
+            f"try again in a new sandbox ({LEASE_EXPIRED}: the cluster has caused this)",
             metadata={"cause": LEASE_EXPIRED, "retry": RECREATE},
         )
         self.result = result
 
 
-def check_cluster_faults(result: Result) -> None:
-    """Raise `DataUnavailableError` or `LeaseExpiredError` if a command has failed for that."""
-    if result.reason == DATA_UNAVAILABLE and result.exit_code:
+def is_spoiled(reason: str) -> bool:
+    """Return whether the reason of an exit says that the cluster has spoiled the command."""
+    return bool(reason) and origin_of(reason) == "cluster"
+
+
+def check_cluster_faults(result: Result, timeout_s: float | None = None) -> None:
+    """Raise an error of the cluster if it has spoiled a command, whatever the exit status is.
+
+    All interfaces get their exits through this function (docs/adr/0254).
+    """
+    if not is_spoiled(result.reason):
+        return
+    if result.reason == DATA_UNAVAILABLE:
         raise DataUnavailableError(result)
     if result.reason == LEASE_EXPIRED:
         raise LeaseExpiredError(result)
+    error: ClientError
+    if result.reason == NODE_OVERLOADED:
+        error = ExecTimeoutError(
+            f"{_describe_timeout(timeout_s)} on an overloaded node ({NODE_OVERLOADED}: the cluster "
+            "has caused this, so try again, or reserve CPU for the sandbox)",
+            result,
+        )
+    else:
+        error = ClientError(describe_failure(result))
+    error.reason = result.reason
+    error.metadata = {"retry": RECREATE}
+    raise error
+
+
+def check_exit(ended: pb.ExecExit, timeout_s: float | None = None) -> None:
+    """Like `check_cluster_faults`, for a caller that has passed the output on."""
+    if is_spoiled(ended.reason):
+        check_cluster_faults(result_of(ended), timeout_s)

@@ -29,11 +29,8 @@ _RESERVED_MILLICORES: Final = 1000
 
 
 def is_fault(error: PrismError) -> bool:
-    """Return whether an error makes an episode worthless.
-
-    A timeout on a busy node does not, because a program can choose to wait for the CPU.
-    """
-    return error.origin == "cluster" and _cause(error) != NODE_OVERLOADED
+    """Return whether an error makes an episode worthless."""
+    return error.origin == "cluster"
 
 
 def _cause(error: PrismError) -> str:
@@ -46,7 +43,6 @@ class Scoring:
 
     Attributes:
         create: Creates the sandbox of an attempt, with additional options.
-        asks_model: Whether another attempt would be another chance for the model.
         has_submission: Whether `create` writes the model's files. The reward then belongs to the
             history of the rollout, and is not stored here.
     """
@@ -55,7 +51,6 @@ class Scoring:
     work: Callable[[AsyncSandbox], Awaitable[float]]
     attempts: int
     metadata: Mapping[str, str] | None
-    asks_model: bool
     has_submission: bool = False
     #: The CPU time that the next attempts reserve; 0 until a busy node has caused a timeout.
     _reserved_millicores: int = 0
@@ -84,6 +79,8 @@ class Scoring:
                 if len(faults) == self.attempts or error.origin == "sandbox":
                     error.metadata = error.metadata | {_EXHAUSTED: str(len(faults))}
                     raise
+                if sandbox is not None and _cause(error) == NODE_OVERLOADED:
+                    self._reserve_cpu(sandbox)
                 logger.warning("Prism: trying again in a new sandbox: %s", error)
                 more = {"name": ""}  # the old sandbox keeps its name until its node has removed it
                 if sandbox is None:  # a start can fail at once, such as while a node is away
@@ -98,25 +95,24 @@ class Scoring:
         """Return whether an error is a reward of 0. If it uses up an attempt, add it to faults."""
         if error.origin == "sandbox":
             return sandbox is not None or self.has_submission
-        if sandbox is None or is_fault(error):
-            faults.append(_cause(error))
-            # If the last two attempts both ran out of memory or disk, the work is the cause.
-            is_repeated = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
-            return sandbox is not None and is_repeated
-        if self.asks_model or self._reserved_millicores:
-            return True
+        faults.append(_cause(error))
+        # If the last two attempts both ran out of memory or disk, the work is the cause.
+        is_repeated = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
+        return sandbox is not None and is_repeated
+
+    def _reserve_cpu(self, sandbox: AsyncSandbox) -> None:
+        """Reserve CPU time for the next attempts, so that a slow program cannot blame the node."""
         limits = sandbox._sandbox.spec.limits
         wanted = min(limits.cpu_millicores or _RESERVED_MILLICORES, _RESERVED_MILLICORES)
         self._reserved_millicores = max(wanted, limits.reserved_cpu_millicores)
-        return False
 
     async def _create(self, more: SandboxOptions) -> AsyncSandbox:
         if self._reserved_millicores:
             try:
                 return await self.create({**more, "reserved_cpu": self._reserved_millicores / 1000})
             except PrismError as error:
-                # Raising would let a slow program stop its trainer.
-                logger.warning("Prism: cannot reserve CPU time for the last run: %s", error)
+                # The node may be less busy by now.
+                logger.warning("Prism: cannot reserve CPU time for the next attempt: %s", error)
         return await self.create(more)
 
     async def _work_in(self, sandbox: AsyncSandbox) -> float:

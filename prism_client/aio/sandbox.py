@@ -15,7 +15,7 @@ from typing_extensions import Unpack
 from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.connection import Connection, complete, send_known_recoveries
-from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec, kill_if_started, never_repeat
+from prism_client.aio.exec import AsyncExec, kill_if_started, never_repeat
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
@@ -46,9 +46,9 @@ from prism_client.aio.options import (
 )
 from prism_client.aio.results import (
     ExecError,
+    OutputTooLargeError,
     Result,
     Usage,
-    check_cluster_faults,
     check_time_limits,
     describe_failure,
 )
@@ -196,7 +196,7 @@ class AsyncSandbox(HintsMixin):
         timeout: float | str | None = None,
         cpu_time: float | str | None = None,
         check: bool = False,
-        output_limit: int = OUTPUT_LIMIT_BYTES,
+        output_limit: int | None = None,
         listed_argv: Sequence[str] = (),
         helper: bool = False,
         resumes: bool = False,
@@ -223,7 +223,8 @@ class AsyncSandbox(HintsMixin):
                 count. Waiting does not count, so also set a generous `timeout`.
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
-                If there is more output, its beginning is dropped.
+                If there is more output, its beginning is dropped. Default: more than 64 MiB is an
+                error.
             listed_argv: Internal. As for `start_exec`.
             helper: Internal. As for `start_exec`.
             resumes: Internal. As for `start_exec`.
@@ -232,12 +233,18 @@ class AsyncSandbox(HintsMixin):
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
                 output. Its `origin` is "cluster" if the load of the node has caused the timeout.
             ExecError: The exit status is not 0, and `check` is set.
-            DataUnavailableError: The exit status is not 0, and files of the image could not be read
-                while the command ran.
+            OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
+            DataUnavailableError: Files of the image could not be read while the command ran.
             LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
             SandboxGoneError: The sandbox ended during the command.
         """
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
+
+        def check_result(result: Result) -> None:
+            check_time_limits(result, timeout_s)
+            if check and result.exit_code:
+                raise ExecError(describe_failure(result), result)
+
         data = encode_text("input", input) if isinstance(input, str) else input
         process = await self.start_exec(
             command,
@@ -263,11 +270,10 @@ class AsyncSandbox(HintsMixin):
                     result = await process.communicate(data, output_limit=output_limit)
             except BaseException as error:
                 await process.__aexit__(type(error), error, None)
+                if isinstance(error, OutputTooLargeError):  # a failure says more than its output
+                    check_result(error.result)
                 raise
-        check_cluster_faults(result)
-        check_time_limits(result, timeout_s)
-        if check and result.exit_code:
-            raise ExecError(describe_failure(result), result)
+        check_result(result)
         return result
 
     async def run_agent(
@@ -312,9 +318,7 @@ class AsyncSandbox(HintsMixin):
                 # The node does not notice a request to another address than that of `model`.
                 if self._sandbox.spec.repeat_with_network:
                     never_repeat(process)
-                result = await process.wait()
-            check_cluster_faults(result)
-            return result
+                return await process.wait()
 
         run_helper = partial(self.exec, cwd=cwd, env=env, user=user, helper=True)
         return await run_resuming(resumption.agent, run, run_helper, self.history)
@@ -410,6 +414,7 @@ class AsyncSandbox(HintsMixin):
             request,
             skips_unread=on_disconnect == "keep",
             is_reading=False,
+            checks_exit=False,
             may_lose_input=terminal is not None,
             only_receives=on_disconnect == "kill" and not request.stdin,
         )
@@ -438,6 +443,7 @@ class AsyncSandbox(HintsMixin):
             after_sequence=after,
             skips_unread=True,
             is_reading=False,
+            checks_exit=False,
         )
         await stream.open()
         return AsyncExec(self._connection, self.id, stream)

@@ -22,6 +22,7 @@ from deepagents.backends.sandbox import BaseSandbox
 
 from prism_client import ExecTimeoutError, InvalidArgumentError, Result, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.results import memory_note, with_usage
@@ -120,6 +121,7 @@ class PrismSandbox(BaseSandbox):
                     bash_or_sh("-c", command, before="exec 2>&1"),
                     user=self._user,
                     timeout=limit or None,
+                    output_limit=OUTPUT_LIMIT_BYTES,
                     listed_argv=["sh", "-c", command],
                 )
         except ExecTimeoutError as error:

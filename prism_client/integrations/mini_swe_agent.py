@@ -41,11 +41,12 @@ from minisweagent.environments.docker import DockerEnvironment, DockerEnvironmen
 from pydantic import Field
 
 from prism_client import ClusterFaultError, ExecTimeoutError, PrismError, Sandbox
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.rollouts import ATTEMPTS
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import start_entrypoint
 from prism_client.integrations.faults import FaultLatch
-from prism_client.integrations.results import memory_note
+from prism_client.integrations.results import memory_note, output_of
 from prism_client.shells import bash_or_sh
 
 #: Runs a program with standard error redirected to standard output, which keeps their order.
@@ -148,10 +149,11 @@ class PrismEnvironment(DockerEnvironment):
                     cwd=cwd or self.config.cwd,
                     env=forwarded | self.config.env,
                     timeout=timeout or self.config.timeout,
+                    output_limit=OUTPUT_LIMIT_BYTES,
                     listed_argv=argv,
                 )
             output = {
-                "output": result.stdout,
+                "output": output_of(result),
                 "returncode": result.exit_code,
                 "exception_info": memory_note(result),
                 "extra": {"usage": result.usage and dataclasses.asdict(result.usage)},
@@ -160,7 +162,7 @@ class PrismEnvironment(DockerEnvironment):
             raise
         except PrismError as error:
             output = {
-                "output": error.result.stdout if isinstance(error, ExecTimeoutError) else "",
+                "output": output_of(error.result) if isinstance(error, ExecTimeoutError) else "",
                 "returncode": -1,
                 "exception_info": f"An error occurred while executing the command: {error}",
                 "extra": {"exception_type": type(error).__name__, "exception": str(error)},

@@ -123,8 +123,8 @@ class Prism(HintsMixin):
     ) -> float:
         """Let a model work in a new sandbox, delete the sandbox, and return the reward.
 
-        After a fault of the cluster, `play` runs again in another sandbox. An error that the model
-        has caused is a reward of 0, and so is any `ExecTimeoutError` that `play` does not catch.
+        After a fault of the cluster, `play` runs again in another sandbox, with reserved CPU time
+        if a busy node has caused a timeout. An error that the model has caused is a reward of 0.
 
         Args:
             play: Gets the sandbox, and returns the reward. Each call must begin a new conversation.
@@ -157,8 +157,7 @@ class Prism(HintsMixin):
     ) -> float:
         """Test a finished answer of a model in a new sandbox, and return the reward.
 
-        This works as `rollout` does. But after a timeout on a busy node, `check` runs once more
-        with reserved CPU time, because that gives the model no second chance.
+        This works as `rollout` does. A fault repeats only `check`, and not the model's work.
 
         Args:
             check: Gets the sandbox, and returns the reward. It must not ask the model.

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager
 
 from typing_extensions import Unpack
 
-from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.options import (
@@ -118,7 +117,7 @@ class Sandbox(HintsMixin):
         timeout: float | str | None = None,
         cpu_time: float | str | None = None,
         check: bool = False,
-        output_limit: int = OUTPUT_LIMIT_BYTES,
+        output_limit: int | None = None,
         listed_argv: Sequence[str] = (),
         helper: bool = False,
         resumes: bool = False,
@@ -145,7 +144,8 @@ class Sandbox(HintsMixin):
                 count. Waiting does not count, so also set a generous `timeout`.
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
-                If there is more output, its beginning is dropped.
+                If there is more output, its beginning is dropped. Default: more than 64 MiB is an
+                error.
             listed_argv: Internal. As for `start_exec`.
             helper: Internal. As for `start_exec`.
             resumes: Internal. As for `start_exec`.
@@ -154,8 +154,8 @@ class Sandbox(HintsMixin):
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
                 output. Its `origin` is "cluster" if the load of the node has caused the timeout.
             ExecError: The exit status is not 0, and `check` is set.
-            DataUnavailableError: The exit status is not 0, and files of the image could not be read
-                while the command ran.
+            OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
+            DataUnavailableError: Files of the image could not be read while the command ran.
             LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
             SandboxGoneError: The sandbox ended during the command.
         """

@@ -22,7 +22,7 @@ from prism_gateway.responses import (
     send_response,
     wait_for_disconnect,
 )
-from prism_gateway.rest.commands import run_command
+from prism_gateway.rest.commands import check_response, run_command
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import write_json
 from prism_gateway.rest.routes import Route
@@ -94,6 +94,7 @@ class Call:
         add_request_id(self.requests[0])
         if self.route.rpc.name == "Exec":
             async for response in run_command(self.connection, self.requests):
+                check_response(response)
                 yield response
             return
         stream = await self.open(self.requests[0])
@@ -102,6 +103,7 @@ class Call:
                 await stream.write(request)
             await stream.end()
             while (response := await stream.read()) is not None:
+                check_response(response)
                 yield response
         finally:
             stream.cancel()

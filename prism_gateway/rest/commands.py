@@ -8,12 +8,19 @@ from typing import Any
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.results import check_exit
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_contract.direct import USE_CONTROL_PLANE
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxSavedError
 from prism_contract.limits import AMOUNT_MAX
 from prism_contract.repeats import add_output
+
+
+def check_response(response: object) -> None:
+    """Raise an error in place of a response with the exit of a command that the cluster spoiled."""
+    if isinstance(response, pb.ExecResponse):
+        check_exit(response.exit if response.HasField("exit") else response.started.exit)
 
 
 async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncIterator[Any]:

@@ -17,7 +17,7 @@ from typing import Final
 import psutil
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
-from prism_client import AsyncSandbox, DataUnavailableError, Result
+from prism_client import AsyncExec, AsyncSandbox, DataUnavailableError, Result
 from prism_contract.limits import MIB
 from tests.chaos.scenario import Scenario, scenario
 from tests.chaos.testbed import REGISTRY_HOST, Testbed
@@ -59,7 +59,7 @@ class _Image:
         assert next(each for each in await sandbox.execs() if each.id == process.id).is_running
         began_s = time.monotonic()
         await fault()
-        return await process.wait(), time.monotonic() - began_s
+        return await _result_of(process), time.monotonic() - began_s
 
     def check(self, result: Result) -> None:
         assert result.stdout[:64] == self.digest, result
@@ -85,6 +85,14 @@ class _Image:
             return False
 
         await time_until("the file can be read again", works, pause_s=0.5)
+
+
+async def _result_of(process: AsyncExec) -> Result:
+    """Return how a read has ended, even if its data was unavailable."""
+    try:
+        return await process.wait()
+    except DataUnavailableError as error:
+        return error.result
 
 
 async def _wait_for_traffic(worker: AgentProcess) -> None:
@@ -277,7 +285,7 @@ async def agent_away(testbed: Testbed) -> float:
             return (await sandbox.info()).state == "READY"
 
         await time_until("the sandbox is back", is_back)
-        result = await (await sandbox.attach(process.id)).wait()
+        result = await _result_of(await sandbox.attach(process.id))
         assert result.exit_code == 1, result
         assert result.reason == "DATA_UNAVAILABLE", result
         await image.check_recovery(sandbox)

@@ -35,7 +35,6 @@ from prism_cli.docker.routes import (  # noqa: F401
     networks,
     streams,
 )
-from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import NotFoundError, PrismError
 
 _IMAGES = [
@@ -229,7 +228,7 @@ async def test_a_health_check_that_times_out_fails_with_any_status() -> None:
     check = {"Test": ["CMD", "a"], "Retries": 1}
     health = Health.of({"Healthcheck": check, "WorkingDir": "", "User": ""})
     assert health is not None
-    stream = Mock(receive=AsyncMock(return_value=pb.ExecExit(reason=min(TIMEOUT_REASONS))))
+    stream = Mock(receive=AsyncMock(return_value=pb.ExecExit(reason="TIMEOUT")))
     box = Mock(start_exec=AsyncMock(side_effect=[stream, EOFError]))
     with patch("prism_cli.docker.health.asyncio", AsyncMock()), pytest.raises(EOFError):
         await health.watch(box, Mock())

@@ -15,7 +15,14 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncSandbox, ClusterFaultError, PrismError, Result, integrations
+from prism_client import (
+    AsyncSandbox,
+    ClusterFaultError,
+    DataUnavailableError,
+    PrismError,
+    Result,
+    integrations,
+)
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.compose.model import ComposeError, Project, Service
@@ -29,7 +36,7 @@ from prism_client.sync import event_loop
 from tests.rigs.fakes.prism import FakePrism
 
 #: The end of a command that could not read the files of its image.
-UNREADABLE = Result(exit_code=135, stdout_bytes=b"", stderr_bytes=b"", reason="DATA_UNAVAILABLE")
+UNREADABLE = DataUnavailableError(Result(exit_code=135, reason="DATA_UNAVAILABLE"))
 
 
 def load(file: str, framework: Mock, modules: str) -> dict[str, Any]:
@@ -153,7 +160,7 @@ def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None
 
 
 def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents() -> None:
-    process = MagicMock(wait=lambda: UNREADABLE)
+    process = MagicMock(wait=Mock(side_effect=UNREADABLE))
     executor = create_executor(Mock(start_exec=Mock(return_value=process)), Mock())
     with pytest.raises(ClusterFaultError):
         executor.run_code_raise_errors("import numpy")
@@ -162,7 +169,7 @@ def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents() -> None:
 async def test_a_shell_tool_that_cannot_read_its_image_ends_the_run_of_openai_agents() -> None:
     modules = "agents.sandbox.errors agents.sandbox.session.pty_types"
     running = load("openai_agents/commands.py", Mock(), modules)["RunningCommand"]
-    process = MagicMock(wait=AsyncMock(return_value=UNREADABLE))
+    process = MagicMock(wait=AsyncMock(side_effect=UNREADABLE))
     with pytest.raises(ClusterFaultError):
         await running(process, Mock(), FaultLatch(), has_terminal=False).collect(60_000)
 

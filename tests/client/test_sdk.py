@@ -25,6 +25,7 @@ from prism_client import (
     FileEvent,
     InvalidArgumentError,
     NotFoundError,
+    OutputTooLargeError,
     PermissionDeniedError,
     Prism,
     QuotaExceededError,
@@ -97,6 +98,26 @@ async def test_result_has_the_output_and_the_exit_status() -> None:
     assert result.stdout_bytes == b" \xff\0\n"
     assert result.stderr_bytes == b"err\n"
     assert result.is_truncated
+
+
+async def test_output_is_cut_only_if_the_caller_has_set_a_limit(
+    fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_client.aio.exec.OUTPUT_LIMIT_BYTES", 4)
+    async with AsyncPrism(fake.address) as prism:
+        sandbox = await prism.create()
+        assert (await sandbox.exec(["echo", "abc"])).stdout == "abc\n"
+        with pytest.raises(OutputTooLargeError) as caught:
+            await sandbox.exec(["echo", "abcd"], check=True)
+        assert caught.value.result.stdout == "bcd\n"
+        assert caught.value.result.is_truncated
+        with pytest.raises(OutputTooLargeError):
+            await (await sandbox.start_exec(["echo", "abcd"])).wait()
+        with pytest.raises(OutputTooLargeError):
+            await sandbox.exec(["cat"], input="abcde")
+        with pytest.raises(ExecError, match="status 7"):
+            await sandbox.exec(["count"], check=True)
+        assert (await sandbox.exec(["echo", "abcd"], output_limit=4)).is_truncated
 
 
 async def test_several_tasks_can_wait_for_a_command(fake: FakePrism) -> None:

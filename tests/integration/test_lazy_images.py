@@ -140,9 +140,9 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
     assert failed.value.cause == "DATA_UNAVAILABLE"
     assert failed.value.retry == "recreate"
     assert "Input/output error" in failed.value.result.stderr
-    hidden = await reader.exec("cat /c | wc -c")
-    assert hidden.exit_code == 0
-    assert hidden.reason == "DATA_UNAVAILABLE"
+    with pytest.raises(DataUnavailableError) as hidden:
+        await reader.exec("cat /c | wc -c")
+    assert hidden.value.result.exit_code == 0
     with pytest.raises(PrismError, match="the registry: it does not answer") as unread:
         await reader.files.read_bytes("/c")
     assert unread.value.cause == "DATA_UNAVAILABLE"
@@ -152,7 +152,7 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
     assert "node first: it does not answer" in await reader.explain()
     shown = await lazy.prismctl("sandbox", "info", reader.name)
     assert "READY: DATA_UNAVAILABLE, files of the image could not be read" in shown.stdout
-    done = await lazy.prismctl("exec", reader.name, "cat", "/c", status=1)
+    done = await lazy.prismctl("exec", reader.name, "cat", "/c", status=125)
     assert "DATA_UNAVAILABLE: the cluster has caused this" in done.stderr
     with run_gateway(lazy.control.api, token=lazy.control.token) as gateway:
         answer = await asyncio.to_thread(
@@ -162,7 +162,8 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
             {"argv": ["cat", "/c"]},
             {"Authorization": f"Bearer {lazy.control.token}", "Content-Type": "application/json"},
         )
-    assert b'"reason": "DATA_UNAVAILABLE"' in answer.body.partition(b'"exit"')[2], answer.body
+    assert b'"reason":"DATA_UNAVAILABLE"' in answer.body, answer.body
+    assert b'"exit"' not in answer.body, answer.body
 
     # What needs no missing data goes on, and a failure of its own stays one.
     assert await has_right_file(other, "a")

@@ -34,11 +34,11 @@ class Failing:
     ("method", "reasons", "rewards"),
     [
         ("rollout", ["OUT_OF_MEMORY"], [0]),
-        ("rollout", ["NODE_OVERLOADED"], [0]),
+        ("rollout", ["NODE_OVERLOADED"], [None, 1]),
         ("rollout", ["NODE_LOST", "SANDBOX_RESTORED"], [None, None, 1]),
         ("rollout", ["NODE_MEMORY_PRESSURE"] * 3, [None, None, 0]),
         ("grade", ["NODE_OVERLOADED"], [None, 1]),
-        ("grade", ["NODE_OVERLOADED"] * 9, [None, 0]),
+        ("grade", ["NODE_OVERLOADED", "COMMAND_TIMEOUT"], [None, 0]),
     ],
 )
 async def test_only_the_attempt_that_counts_has_a_reward(
@@ -53,11 +53,13 @@ async def test_only_the_attempt_that_counts_has_a_reward(
     assert histories[0].metadata == {"task": "a", "error": reasons[0], **repeat}
     assert histories[-1].metadata.get("attempt", "1") == str(len(rewards))
     reserved = work.sandboxes[-1]._sandbox.spec.limits.reserved_cpu_millicores  # noqa: SLF001
-    assert reserved == (250 if method == "grade" else 0)
+    assert reserved == (250 if "NODE_OVERLOADED" in reasons else 0)
     assert {it.state for it in await prism.sandboxes()} <= {"DELETING", "DELETED"}
 
 
-@pytest.mark.parametrize(("reason", "checks"), [("NODE_LOST", 2), ("INVALID_ARGUMENT", 1)])
+@pytest.mark.parametrize(
+    ("reason", "checks"), [("NODE_LOST", 2), ("NODE_OVERLOADED", 2), ("INVALID_ARGUMENT", 1)]
+)
 async def test_a_failed_grader_gives_neither_a_score_nor_another_rollout(
     prism: AsyncPrism, reason: str, checks: int
 ) -> None:

@@ -29,6 +29,7 @@ from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.origins import CLUSTER_FAULTS
 
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
@@ -256,7 +257,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
         engine.warn(*await box.push())
         stream = execution.stream = await box.start_exec(start)
     except PrismError as error:
-        is_lost = isinstance(error, SandboxRestoredError)
+        is_lost = error.origin == "cluster"
         _end(execution, EXIT_LOST if is_lost else _EXIT_NOT_STARTED)
         why = start_errors.explain_error(error)
         if is_detached:
@@ -318,7 +319,10 @@ async def _finish(
     except PrismError as error:
         # The command was killed together with its container.
         exit_code = _EXIT_KILLED
-        if execution.container.status == "running" or isinstance(error, SandboxRestoredError):
+        container = execution.container
+        is_fault = isinstance(error, SandboxRestoredError) or error.cause in CLUSTER_FAULTS
+        is_lost_with_container = container.is_lost and error.origin == "cluster"
+        if container.status == "running" or is_fault or is_lost_with_container:
             exit_code = EXIT_LOST
             await send(STDERR, f"Prism has ended the command: {error.message}\n".encode())
     finally:

@@ -30,7 +30,6 @@ from prism_client.aio.results import Result
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError
 from prism_client.spec_texts import misses_network
-from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import PrismError
 from prism_contract.threads import run_in_thread
 from prism_formats.dockerfile import config as settings
@@ -231,9 +230,9 @@ class StageBuilder:
             await self.files.make_directories(self.settings.get("WorkingDir") or "/", Owner())
             result, output = await self._execute(command, environment)
             await self.sandbox.exec(_KILL_ALL, cwd="/", user="0", timeout=self._timeout_s)
-        if result.exit_code or result.reason in TIMEOUT_REASONS:
+        if result.exit_code or result.reason == "TIMEOUT":
             why = f"the command ended with status {result.exit_code}"
-            if result.reason in TIMEOUT_REASONS:
+            if result.reason == "TIMEOUT":
                 why = f"the command took longer than {self._timeout_s:g} s"
             has_network = self._network.allow or self._network.allow_dns
             may_use_network = step.flag("network") != "none"

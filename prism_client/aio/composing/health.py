@@ -88,6 +88,9 @@ async def wait_until_healthy(
                 helper=True,
             )
         except ExecTimeoutError as error:
+            is_last = attempt >= check.retries and loop.time() - start_s >= limit_s
+            if is_last and error.origin == "cluster":
+                raise
             result = error.result
         except LeaseExpiredError:
             start_s = loop.time()  # the service was frozen too, so it gets its time again

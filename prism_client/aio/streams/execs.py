@@ -13,6 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection, is_background
 from prism_client.aio.links import Link
+from prism_client.aio.results import check_exit
 from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest, wait_for_steps
 from prism_client.aio.watching import (
     READY,
@@ -65,6 +66,7 @@ class ExecStream:
         may_lose_input: Applies if the connection breaks while input is sent, and the node does not
             know how much has arrived. True: continue with a notice, because a person at a terminal
             sees what is missing. False: raise an error.
+        checks_exit: False if the caller raises the faults in an exit itself, with the output.
         only_receives: The caller sends no input and no signals, and `skips_unread` is False.
         on_notice: Called with messages for the user, for example when the connection stays broken.
 
@@ -88,6 +90,7 @@ class ExecStream:
         skips_unread: bool = False,
         is_reading: bool = True,
         may_lose_input: bool = False,
+        checks_exit: bool = True,
         only_receives: bool = False,
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
@@ -115,6 +118,7 @@ class ExecStream:
         #: Number of bytes of output that were received.
         self._sequence = after_sequence
         self._may_lose_input = may_lose_input
+        self._checks_exit = checks_exit
         self._only_receives = only_receives
         self._on_notice = on_notice
         self._link: Link | None = None
@@ -140,6 +144,13 @@ class ExecStream:
     def takes_input(self) -> bool:
         """Whether input can reach the command. Assumed True if another client has started it."""
         return self._start is None or self._start.stdin
+
+    @property
+    def timeout_s(self) -> float | None:
+        """The time limit of the command; None if it has none, or another client has started it."""
+        if self._start is None or not self._start.HasField("timeout"):
+            return None
+        return self._start.timeout.ToNanoseconds() / 1e9
 
     @property
     def has_started_command(self) -> bool:
@@ -174,7 +185,14 @@ class ExecStream:
         Raises:
             RemoteError: The sandbox is gone.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
+            PrismError: The cluster has spoiled the command; see `check_cluster_faults`.
         """
+        received = await self._receive()
+        if self._checks_exit and isinstance(received, pb.ExecExit):
+            check_exit(received, self.timeout_s)
+        return received
+
+    async def _receive(self) -> pb.ExecOutput | pb.ExecExit:
         if self._inlined:
             return self._inlined.pop()
         while True:

@@ -9,11 +9,11 @@ from functools import partial
 
 from harbor.environments.base import ExecResult, OutputCallback
 
-from prism_client import AsyncExec, AsyncSandbox, DataUnavailableError, Usage
+from prism_client import AsyncExec, AsyncSandbox, Usage
 from prism_client.aio.agents import run_resuming
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting, never_repeat
-from prism_client.aio.results import check_cluster_faults
 from prism_client.integrations.harbor_scripts import find_resuming_script
+from prism_client.integrations.results import CUT_NOTE
 
 
 class MeasuredResult(ExecResult):
@@ -85,9 +85,6 @@ async def _finish(
         reading.cancel()
         process.disconnect()
         await asyncio.gather(reading, return_exceptions=True)
-    if result.reason == DataUnavailableError.reason:
-        raise DataUnavailableError(result)
-    check_cluster_faults(result)
     return MeasuredResult(
         stdout=output or None, stderr=None, return_code=result.exit_code, usage=result.usage
     )
@@ -101,7 +98,7 @@ async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
     with nullcontext() if on_output else collecting(process, tail.clear):
         async for output in process:
             tail += output.data
-            del tail[:-OUTPUT_LIMIT_BYTES]
+            del tail[: -OUTPUT_LIMIT_BYTES - 1]  # the extra byte shows that there was more
             if on_output is not None:
                 *ends, rest = decoder.decode(output.data).split("\n")
                 for end in ends:
@@ -113,4 +110,5 @@ async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
                     line = ""
     if on_output is not None and (line := line + decoder.decode(b"", final=True)):
         await on_output(line, "stdout")
-    return tail.decode(errors="replace")
+    note = CUT_NOTE if len(tail) > OUTPUT_LIMIT_BYTES else ""
+    return note + tail[-OUTPUT_LIMIT_BYTES:].decode(errors="replace")

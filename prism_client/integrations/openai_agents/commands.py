@@ -17,7 +17,6 @@ from agents.sandbox.session.pty_types import (
 
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.lifecycle import get_with_usage
-from prism_client.aio.results import check_cluster_faults
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compat import wait_for
 from prism_client.integrations.faults import FaultLatch, is_in_recovery
@@ -94,7 +93,6 @@ class RunningCommand:
                 async for output in self.process:
                     self._output.add(output.data)
                 result = await self.process.wait()
-                check_cluster_faults(result)
             self.exit_code = result.exit_code
         except PrismError as error:
             self._output.add(f"prism: {error.message}\n".encode())

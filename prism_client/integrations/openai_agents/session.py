@@ -35,7 +35,7 @@ from agents.sandbox.workspace_paths import sandbox_path_str
 
 from prism_client.aio import results
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, check_size
-from prism_client.aio.exec import AsyncExec
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import READY, condition_of
@@ -43,7 +43,7 @@ from prism_client.errors import ClusterFaultError
 from prism_client.integrations.faults import FaultLatch, is_in_recovery
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
 from prism_client.integrations.openai_agents.state import PrismSandboxSessionState
-from prism_client.integrations.results import with_usage
+from prism_client.integrations.results import CUT_NOTE, with_usage
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.numerals import parse_integer
@@ -209,12 +209,16 @@ class PrismSandboxSession(BaseSandboxSession):
                     user=_name(user),
                     input=input,
                     timeout=_prism_timeout(timeout),
+                    output_limit=OUTPUT_LIMIT_BYTES,
                     listed_argv=listed_argv,
                     helper=_is_checking_path.get(),
                 )
             )
+        note = CUT_NOTE.encode() if result.is_truncated else b""
         converted = ExecResult(
-            stdout=result.stdout_bytes, stderr=result.stderr_bytes, exit_code=result.exit_code
+            stdout=result.stdout_bytes,
+            stderr=note + result.stderr_bytes,
+            exit_code=result.exit_code,
         )
         return with_usage(converted, result)
 

@@ -8,7 +8,6 @@ from threading import Event, Thread
 from typing import Any, Final
 
 from prism_client import ClientError, PrismError, Sandbox
-from prism_client.aio.results import check_cluster_faults
 
 _PROGRAM: Final = Path(__file__).with_name("program.py")
 #: The number of this signal on Linux. Code that exceeds its timeout gets it before it is killed.
@@ -52,7 +51,7 @@ class PythonSession:
 
         Raises:
             SessionEndedError: The process has ended, or the result is too large.
-            DataUnavailableError: It has failed while files of the image could not be read.
+            DataUnavailableError: It has ended, and files of the image could not be read.
             LeaseExpiredError: It has failed after an outage of the cluster had held it up.
         """
         ended = Event()
@@ -105,7 +104,6 @@ class PythonSession:
                 written, _, self._output = self._output.partition(end.encode())
                 return json.loads(result), written.decode(errors="replace")
         ended = self._process.wait()
-        check_cluster_faults(ended)
         raise SessionEndedError(
             f"{self._output.decode(errors='replace')}\n"
             f"The Python process ended with status {ended.exit_code} {ended.reason}".strip()

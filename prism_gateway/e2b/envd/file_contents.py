@@ -48,7 +48,9 @@ async def _read_file_of_kernel(call: SandboxCall, path: str) -> bytes:
         result = await sandbox.exec(
             command, user=call.user, timeout=_KERNEL_FILE_TIMEOUT_S, helper=True
         )
-    except ExecTimeoutError:
+    except ExecTimeoutError as error:
+        if error.origin == "cluster":
+            raise
         raise RefusedError(504, f"{path} has no contents yet; read it with a command") from None
     if result.exit_code:
         raise InvalidArgumentError(result.stderr.strip())

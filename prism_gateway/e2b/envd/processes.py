@@ -9,7 +9,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
-from prism_contract.causes import LEASE_EXPIRED, TIMEOUT_REASONS
 from prism_contract.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -96,12 +95,11 @@ async def _follow(
 
 
 def _describe_end(ended: pb.ExecExit) -> dict[str, Any]:
-    if ended.reason in TIMEOUT_REASONS:
+    if ended.reason == "TIMEOUT":
         raise DeadlineError("the command was killed, because its time is up")
     if ended.signal:
         text = f"signal: {ended.signal}"
-        error = f"{text} ({LEASE_EXPIRED})" if ended.reason == LEASE_EXPIRED else text
-        return {"exitCode": -1, "exited": False, "status": text, "error": error}
+        return {"exitCode": -1, "exited": False, "status": text, "error": text}
     status = f"exit status {ended.exit_code}"
     end: dict[str, Any] = {"exitCode": ended.exit_code, "exited": True, "status": status}
     if ended.exit_code:

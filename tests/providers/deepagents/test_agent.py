@@ -72,10 +72,10 @@ def test_bash_runs_the_command(backend: PrismSandbox) -> None:
 
 
 def test_a_command_that_takes_too_long_is_killed(backend: PrismSandbox) -> None:
-    response = backend.execute("echo begun; sleep 1000", timeout=1)
+    response = backend.execute("echo begun; sleep 1000", timeout=3)
     assert response.exit_code == 124
     assert response.output.startswith("begun\nThe command was killed")
-    impatient = PrismSandbox(backend.sandbox, command_timeout="1s")
+    impatient = PrismSandbox(backend.sandbox, command_timeout="3s")
     assert impatient.execute("sleep 1000").exit_code == 124
 
 

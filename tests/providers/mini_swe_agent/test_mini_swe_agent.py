@@ -73,10 +73,10 @@ def test_working_directory_and_variables(
 def test_command_is_killed_after_its_timeout_and_its_output_is_kept(
     environment: PrismEnvironment,
 ) -> None:
-    output = run(environment, "echo started; sleep 1234", timeout=1)
+    output = run(environment, "echo started; sleep 1234", timeout=3)
     assert output["output"] == "started\n"
     assert output["returncode"] == -1
-    assert "took longer than 1 s" in output["exception_info"]
+    assert "took longer than 3 s" in output["exception_info"]
     assert run(environment, "pgrep -x sleep")["returncode"] == 1
 
 

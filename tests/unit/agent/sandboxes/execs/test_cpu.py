@@ -10,7 +10,12 @@ from prism_agent.guest.supervisor.protocol import Reason, State
 from prism_agent.linux.cpu_load import IdleTime, is_any_runnable
 from prism_agent.sandboxes.execs import cpu
 from prism_agent.sandboxes.execs.exec import ExecUsage
-from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
+from prism_client.aio.results import (
+    ExecTimeoutError,
+    Result,
+    check_cluster_faults,
+    check_time_limits,
+)
 from prism_contract.errors import NotServedError
 from tests.unit.agent.sandboxes.execs.fakes import limited_exec
 
@@ -66,8 +71,9 @@ async def test_the_verdict_on_a_busy_node(
     assert status.exit_code == 137
     assert status.usage.cpu_wait.seconds == 10 - used_s
     assert status.usage.run_time.seconds == 9
+    check = check_cluster_faults if origin == "cluster" else check_time_limits
     with pytest.raises(ExecTimeoutError) as raised:
-        check_time_limits(Result(status.exit_code, reason=status.reason), 10)
+        check(Result(status.exit_code, reason=status.reason), 10)
     assert raised.value.reason == reason
     assert raised.value.origin == origin
 
