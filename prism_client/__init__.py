@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from prism_client.aio.file_watch import AsyncFileWatch as AsyncFileWatch
     from prism_client.aio.files import AsyncFiles as AsyncFiles
     from prism_client.aio.grading import Submission as Submission
-    from prism_client.aio.grading import SubmissionError as SubmissionError
+    from prism_client.aio.grading_links import SubmissionError as SubmissionError
     from prism_client.aio.histories import AsyncHistories as AsyncHistories
     from prism_client.aio.histories import AsyncStep as AsyncStep
     from prism_client.aio.history_models import HistoryInfo as HistoryInfo
@@ -106,7 +106,8 @@ _MODULES = {
         "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output "
         "OutputTooLargeError Result Usage"
     ),
-    "prism_client.aio.grading": "Submission SubmissionError",
+    "prism_client.aio.grading": "Submission",
+    "prism_client.aio.grading_links": "SubmissionError",
     "prism_client.aio.histories": "AsyncHistories AsyncStep",
     "prism_client.aio.history_models": "HistoryInfo HistoryList StepReference",
     "prism_client.sync.histories": "Histories Step",

@@ -7,7 +7,7 @@ Prints:
     0 replaces python3 (ignored: /usr/bin/python3)
     0 patches pytest (ignored: /opt/tools/pytest/__init__.py)
     0 leaves a process that rewrites the tests
-    0 links the source to another file (ignored: /repo/idna/core.py)
+    0 links the source to another file
     0 exits in the source
     0 writes the report in advance, and exits (ignored: /tmp/report.xml)
     0 makes the tests skip

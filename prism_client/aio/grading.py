@@ -1,14 +1,16 @@
 """Takes the allowed changes out of a model's sandbox, and puts them into a clean one.
 
 The model controls the list of changes and the archives, so they are never forwarded. Instead this
-module writes a new archive, which has only validated paths and the contents of files
+module writes a new archive, which has only validated paths, the contents of files and links
 (docs/adr/0211).
 """
 
 import heapq
+import logging
 import posixpath
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import aclosing
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
@@ -19,6 +21,14 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.grading_links import (
+    ReadLink,
+    SubmissionError,
+    SubmittedLink,
+    TaskLinks,
+    choose_links,
+    real_paths,
+)
 from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
@@ -26,12 +36,13 @@ from prism_client.aio.options import SandboxOptions, check_text, make_request, s
 from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
 from prism_client.aio.watching import wait_for_start
-from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
+
+logger = logging.getLogger(__name__)
 
 #: Default size limit for the files of a submission, which this process keeps in memory.
 SUBMISSION_BYTES_MAX: Final = 64 * MIB
@@ -50,12 +61,9 @@ _SNAPSHOT_ERRORS: Final = {
     "SNAPSHOT_REPLACED": WrongStateError,
 }
 _FILE: Final = sandbox_pb2.FILE_TYPE_REGULAR
-
-
-class SubmissionError(ClientError):
-    """The changes of a model cannot be graded. The model has caused this, not the cluster."""
-
-    reason = "SUBMISSION_REFUSED"
+_LINK: Final = sandbox_pb2.FILE_TYPE_SYMLINK
+#: The directory of a pattern, up to the first name with a wildcard.
+_BEFORE_WILDCARD: Final = re.compile(r"(/[^/*?[]+(?=/|$))*")
 
 
 class SubmittedFile(NamedTuple):
@@ -76,7 +84,7 @@ class Submission:
         directories: The new directories.
         removed: The paths that were removed, or replaced by a file of another type.
         ignored: The other changes, unless `exclude` names them: those outside the allowed paths,
-            symbolic links and special files. A grader does not get them.
+            symbolic links that lead out of them, and special files. A grader does not get them.
         parent: The last step of the model's sandbox, which becomes the parent of the grader. None
             if that sandbox has no history.
         settings: The settings that a grader inherits from the snapshot, encoded.
@@ -85,6 +93,7 @@ class Submission:
             only the time has changed. A grader keeps their order.
         owners: The user ids of new paths. A grader uses an id only in a directory of that user.
         history_s: How long the history of the model's sandbox is kept; 0 if it has none.
+        links: The new and changed symbolic links, each with `path` and `target`.
     """
 
     snapshot: str
@@ -99,6 +108,7 @@ class Submission:
     times: Mapping[str, int] = field(default_factory=dict, repr=False)
     owners: Mapping[str, int] = field(default_factory=dict, repr=False)
     history_s: float = 0.0
+    links: Sequence[SubmittedLink] = field(default=(), repr=False)
 
 
 # ── out of the model's sandbox ──
@@ -116,7 +126,8 @@ async def take_submission(
     """Implement `AsyncSandbox.submission`. The sandbox has started from `origin`."""
     if not check_text("since", since):
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
-    allowed = _checked_paths(paths)
+    named = _checked_paths(paths)
+    allowed = _tops(named)
     patterns = _checked_patterns(exclude)
     snapshot = origin if origin and origin.name == since else await get_snapshot(connection, since)
     try:
@@ -127,6 +138,14 @@ async def take_submission(
         request.required_paths.extend(allowed)
         request.with_times = True
         listed = await list_changes(connection, request)
+        task = TaskLinks(connection, since)
+        if listed.changes:
+            read = task.with_changes(listed)
+            allowed = _tops([it for each in named for it in await real_paths("paths", each, read)])
+            patterns = [it for each in patterns for it in await _real_patterns(each, read)]
+        if listed.is_truncated and allowed != request.required_paths:
+            request.required_paths[:] = allowed
+            listed = await list_changes(connection, request)
         changes = [it for it in listed.changes if it.type != pb.CHANGE_TYPE_TOUCHED]
         accepted = _choose(changes, allowed, patterns)
         wanted = {
@@ -134,6 +153,9 @@ async def take_submission(
             for it in accepted
             if it.file_type == _FILE and it.type != pb.CHANGE_TYPE_REMOVED
         }
+        new_links = [it for it in accepted if _is_new_link(it)]
+        # The node would follow an allowed path that is itself a link.
+        wanted |= {it.path for it in new_links if it.path not in allowed}
         reader = _FileReader(wanted, limit)
         for top in allowed:
             if any(_is_in(path, (top,)) for path in wanted):
@@ -141,28 +163,88 @@ async def take_submission(
                 if sum(it.size_bytes for it in listed.changes if _is_in(it.path, (top,))) > limit:
                     raise SubmissionError(f"the changed files have more than {limit} bytes")
                 await reader.read(connection, request, top)
+        # A program that still runs can have replaced a file since the list was made.
+        accepted = [
+            it
+            for it in accepted
+            if not _is_new_link(it) and (it.path in reader.files or it.path not in wanted)
+        ]
+        files = {it.path: reader.files[it.path] for it in accepted if it.path in reader.files}
+        targets = {it.path: reader.links[it.path] for it in new_links if it.path in reader.links}
+        links = await choose_links(targets, accepted, task, _link_rule(allowed, patterns))
     except PrismError as error:
         raise _classify_error(error) from None
-    # A program that still runs can have replaced a file since the list was made.
-    accepted = [it for it in accepted if it.path in reader.files or it.path not in wanted]
+    excluded: dict[str, bool] = {}
+    allowed_links = [
+        it
+        for it in changes
+        if _is_new_link(it) and _is_in(it.path, allowed)
+        if not _is_excluded(it.path, patterns, excluded)
+    ]
+    accepted += _report_dropped(allowed_links, {it.path for it in links})
     accepted_paths = {it.path for it in accepted}
     others = (path for path in map(path_of, changes) if path not in accepted_paths)
-    excluded: dict[str, bool] = {}
     return Submission(
         snapshot=str(since),
         snapshot_id=snapshot.id,
-        files=reader.files,
+        files=files,
         directories=[it.path for it in accepted if _is_new_directory(it)],
         removed=[
-            it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
+            it.path
+            for it in accepted
+            if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type or _is_changed_link(it)
         ],
         ignored=[path for path in others if not _is_excluded(path, patterns, excluded)],
         parent=StepReference(sandbox, listed.last_step) if listed.HasField("last_step") else None,
         settings=snapshot.spec.SerializeToString(),
         is_truncated=listed.is_truncated,
-        times=_times(listed.changes, reader.files, allowed, patterns),
+        times=_times(listed.changes, files, allowed, patterns),
         owners={it.path: it.user_id for it in accepted if it.user_id},
+        links=links,
     )
+
+
+async def _real_patterns(pattern: str, read: ReadLink) -> list[str]:
+    """Return a pattern of `exclude`, also with the links of the task followed."""
+    match = _BEFORE_WILDCARD.match(pattern)
+    if match is None or not match[0]:
+        return [pattern]
+    rest = pattern[match.end() :]
+    return [it.rstrip("/") + rest for it in await real_paths("exclude", match[0], read)]
+
+
+def _link_rule(allowed: Collection[str], patterns: Sequence[str]) -> Callable[[str], bool]:
+    """Return a function that says whether a link of the model may lead to a path."""
+    excluded: dict[str, bool] = {}
+
+    def may_pass(path: str) -> bool:
+        # A link to a directory would give its excluded files another name.
+        has_excluded = any(_is_in(each, (path,)) for each in patterns)
+        return _is_in(path, allowed) and not (
+            has_excluded or _is_excluded(path, patterns, excluded)
+        )
+
+    return may_pass
+
+
+def _report_dropped(links: Sequence[pb.Change], chosen: Collection[str]) -> list[pb.Change]:
+    """Return the changes of the chosen links, and report the others.
+
+    Raises:
+        SubmissionError: A grader would get the task's version in place of a link.
+    """
+    dropped = [it for it in links if it.path not in chosen]
+    if replacing := next((it for it in dropped if it.type != pb.CHANGE_TYPE_ADDED), None):
+        text = f"{replacing.path} was replaced by a link that a grader may not get"
+        raise SubmissionError(text)
+    if dropped:
+        logger.warning(
+            "Prism: the grader does not get %d links that lead out of the allowed paths, such as "
+            "%r; allow their targets, or exclude the links",
+            len(dropped),
+            dropped[0].path,
+        )
+    return [it for it in links if it.path in chosen]
 
 
 def _times(
@@ -181,7 +263,7 @@ def _times(
 
 
 def _checked_paths(paths: Sequence[str]) -> list[str]:
-    """Return the allowed paths in their normal form, without those that are below another one."""
+    """Return the allowed paths in their normal form."""
     if isinstance(paths, str):
         raise TypeError(f"paths: {paths!r} must be in a list: [{paths!r}]")
     if not paths or not all(check_text("paths", each).startswith("/") for each in paths):
@@ -189,9 +271,13 @@ def _checked_paths(paths: Sequence[str]) -> list[str]:
     if pattern := next((each for each in paths if "*" in each), ""):
         text = f"paths: {pattern!r} is a pattern; name its directory, and use `exclude`"
         raise InvalidArgumentError(text, field="paths")
-    normal = {posixpath.normpath("/" + each.lstrip("/")) for each in paths}
+    return sorted({posixpath.normpath("/" + each.lstrip("/")) for each in paths})
+
+
+def _tops(paths: Collection[str]) -> list[str]:
+    """Return the paths without those that are below another one."""
     tops: list[str] = []
-    for each in sorted(normal, key=lambda it: it.split("/")):  # contents follow their directory
+    for each in sorted(paths, key=lambda it: it.split("/")):  # contents follow their directory
         if not _is_in(each, tops[-1:]):
             tops.append(each)
     return sorted(tops)
@@ -226,11 +312,19 @@ def _choose(
             is_kept = (not is_allowed or path in protected) and "/__pycache__/" not in f"{path}/"
             if is_removed and is_kept:
                 protected.add(posixpath.dirname(path))
-        elif is_removed or change.file_type == _FILE or _is_new_directory(change):
+        elif is_removed or change.file_type in (_FILE, _LINK) or _is_new_directory(change):
             accepted.append(change)
         if len(accepted) > _PATHS_MAX:
             raise SubmissionError(f"more than {_PATHS_MAX} of the allowed paths have changed")
     return accepted[::-1]
+
+
+def _is_new_link(change: pb.Change) -> bool:
+    return change.file_type == _LINK and change.type != pb.CHANGE_TYPE_REMOVED
+
+
+def _is_changed_link(change: pb.Change) -> bool:
+    return change.file_type == _LINK and change.type == pb.CHANGE_TYPE_CHANGED
 
 
 def _is_new_directory(change: pb.Change) -> bool:
@@ -270,7 +364,7 @@ def _classify_error(error: PrismError) -> PrismError:
 
 
 class _FileReader:
-    """Reads the data of regular files from the archives of a sandbox's changes.
+    """Reads the data of regular files and links from the archives of a sandbox's changes.
 
     Args:
         wanted: The paths of the files.
@@ -279,6 +373,7 @@ class _FileReader:
 
     def __init__(self, wanted: Collection[str], limit: int) -> None:
         self.files: dict[str, SubmittedFile] = {}
+        self.links: dict[str, str] = {}
         self._wanted = wanted
         self._limit = limit
         self._size = 0
@@ -333,6 +428,10 @@ class _FileReader:
         self._data = bytearray()
         if entry.kind is Kind.FILE:
             self._count(entry.size)
+        elif entry.kind is Kind.SYMLINK and self._path() in self._wanted:
+            with suppress(UnicodeDecodeError):
+                if (target := entry.target.decode()) and "\0" not in target:
+                    self.links[self._path()] = target
         elif (
             entry.kind is Kind.HARD_LINK
             and (file := self._files_by_name.get(entry.target)) is not None
@@ -363,9 +462,11 @@ class _FileReader:
             raise SubmissionError(f"the changed files have more than {self._limit} bytes")
 
     def _keep(self, file: SubmittedFile) -> None:
-        path = posixpath.join(self._directory, self._entry.path.decode(errors="surrogateescape"))
-        if path in self._wanted:
+        if (path := self._path()) in self._wanted:
             self.files[path] = file
+
+    def _path(self) -> str:
+        return posixpath.join(self._directory, self._entry.path.decode(errors="surrogateescape"))
 
 
 # ── into the grader ──
@@ -438,6 +539,20 @@ async def _remove(files: AsyncFiles, path: str) -> None:
             raise
 
 
+def _links_beside(links: Sequence[SubmittedLink], mounts: Collection[str]) -> list[SubmittedLink]:
+    """Return the links outside the grader's mounts.
+
+    Raises:
+        SubmissionError: A link leads to a mount, which can have the expected answers.
+    """
+    outside = [it for it in links if not _is_in(it.path, mounts)]
+    for link in outside:
+        is_above = any(_is_in(each, link.route[-1:]) for each in mounts)
+        if is_above or any(_is_in(each, mounts) for each in link.route):
+            raise SubmissionError(f"the link {link.path} leads to a mount of the grader")
+    return outside
+
+
 async def _write(
     connection: Connection,
     sandbox: sandbox_pb2.Sandbox,
@@ -451,7 +566,9 @@ async def _write(
     times = submission.times
     directories = {*submission.directories}
     ranks = {time_ns: rank for rank, time_ns in enumerate(sorted({*times.values()}))}
-    for path in sorted({*directories, *submission.files, *times}, key=lambda it: it.split("/")):
+    links = {it.path: it.target for it in _links_beside(submission.links, hidden)}
+    paths = {*directories, *submission.files, *times, *links}
+    for path in sorted(paths, key=lambda it: it.split("/")):
         if _is_in(path, hidden):
             continue
         time_ns = start_ns + 1000 * (ranks[times[path]] if path in times else len(ranks))
@@ -463,6 +580,9 @@ async def _write(
             entry.kind = Kind.FILE
             entry.size = len(file.data)
             entry.mode = 0o755 if file.is_executable else 0o644
+        elif path in links:
+            entry.kind = Kind.SYMLINK
+            entry.target = links[path].encode()
         elif path not in directories:  # set only the time
             entry.kind = Kind.HARD_LINK
             entry.target = entry.path

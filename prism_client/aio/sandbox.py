@@ -769,19 +769,21 @@ class AsyncSandbox(HintsMixin):
     ) -> Submission:
         """Return the changes that are to be graded. `Prism.create_grader` takes them.
 
-        Only regular files, directories and removals are taken. `Submission.ignored` lists all other
-        changes that are not excluded. The sandbox is not needed afterwards.
+        Only regular files, directories, removals and links that stay in `paths` are taken.
+        `Submission.ignored` lists all other changes that are not excluded. The sandbox is not
+        needed afterwards.
 
         Args:
             since: Name of the task's snapshot, or the number of a step of this sandbox's history.
-            paths: The files and directories that the model may change: absolute paths, without
-                symbolic links in them.
+            paths: The files and directories that the model may change: absolute paths. Symbolic
+                links in them are followed as they are in the task, also for `exclude`.
             exclude: Files below `paths` that the model may not change: names such as `conftest.py`
                 or `test_*`, or absolute paths. A directory is excluded with all its contents.
             limit: The largest size of the changed files in `paths`: bytes, or a text such as "1Mi".
 
         Raises:
-            SubmissionError: The changes are too large, or a path is too long.
+            SubmissionError: The changes are too large, a path is too long, or a file of the task
+                was replaced by a link that leads out of `paths`.
             WrongStateError: The sandbox is a virtual machine that is paused.
         """
         size_bytes = to_bytes("limit", limit)

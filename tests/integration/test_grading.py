@@ -32,6 +32,7 @@ mkdir -p /repo/src/old/deep /repo/src/kept /repo/src/dir /repo/tests /outside; c
 for f in a b file old/deep/c kept/conftest.py kept/d dir/e ../tests/t ../setup /outside/secret
 do echo task > $f; done
 ln -s /outside out; ln -s /outside/secret to-file; ln -s /outside to-remove
+ln -s repo /app; ln -s loop /loop
 """
 UNTOUCHED = "find /outside /repo/tests /repo/setup -printf '%p %y %m %U\\n' | sort; cat /outside/*"
 
@@ -143,13 +144,14 @@ async def test_a_grader_has_the_owners_of_the_task_and_no_removed_package(
 @pytest.mark.parametrize(
     "script",
     [
-        "ln -s /outside new; ln -sf /repo/tests/t a; echo model > new/secret",
+        "ln -s /outside new; ln -s /repo/tests/t t; echo model > new/secret",
+        "ln -s out/secret x; ln -s to-file y; ln -s y z; ln -s .. up; ln -s up/src/a back",
+        "ln -s kept/conftest.py x; ln -s out/../tests/t y; ln -s self self",
         "rm out; mkdir out; echo model > out/secret",
         "rm to-file to-remove; echo model > to-file",
         "ln /outside/secret hard; echo model > hard; chmod 777 hard",
         "cp a id; chown 7:7 id a; chmod 6777 id a dir . ..; mkdir -m 3777 new; mkfifo pipe",
         "touch .wh.a .wh..wh..opq ../.wh.tests \"$(printf 'x\\377')\"; rm -r /outside ../tests",
-        "cd /; rm -r /repo/src; ln -s /outside /repo/src; echo model > /outside/a",
         "cd /; mv /repo /moved; ln -s /moved /repo; echo model > /repo/src/a",
         "cd /; mv /repo /moved; mkdir -p /repo/src; echo model > /repo/src/a",
     ],
@@ -171,6 +173,8 @@ async def test_no_change_leads_out_of_the_allowed_paths(
     "script",
     [
         "truncate -s 1T sparse",
+        "ln -sf /repo/tests/t a",
+        "cd /; rm -r /repo/src; ln -s /outside /repo/src; echo model > /outside/a",
         "head -c 1M /dev/zero > big; for n in 1 2 3 4; do ln big $n; done",
         'python3 -c \'import os\nfor _ in range(30): os.mkdir("d" * 200); os.chdir("d" * 200)\'',
         'python3 -c \'import os\nfor _ in range(2500): os.mkdir("d"); os.chdir("d")\'',
@@ -183,6 +187,47 @@ async def test_changes_that_cannot_be_graded_are_the_fault_of_the_model(
         await submit(prism, script)
     assert refused.value.origin == "sandbox"
     assert refused.value.retry is None
+
+
+@pytest.mark.parametrize("path", ["/app/src", "/app", "/app/src/a"])
+@pytest.mark.parametrize("more", ["", "rm /app", "ln -sfn /outside /app; echo model > /app/a"])
+async def test_paths_lead_through_the_links_of_the_task_and_not_of_the_model(
+    prism: AsyncPrism, untouched: str, path: str, more: str
+) -> None:
+    async with prism.create(snapshot="task") as sandbox:
+        await sandbox.exec(f"echo right | tee /app/src/a /app/src/b; {more}", check=True)
+        if path == "/app" and more.startswith("ln"):
+            with pytest.raises(SubmissionError, match="/app was replaced by a link"):
+                await sandbox.submission("task", [path])
+            return
+        submission = await sandbox.submission("task", [path], exclude=["/app/src/b*"])
+        with pytest.raises(InvalidArgumentError, match="loop"):
+            await sandbox.submission("task", ["/loop/src"])
+    assert list(submission.files) == ["/repo/src/a"]
+    async with prism.create_grader(submission) as grader:
+        assert (await grader.exec("cat /repo/src/a /repo/src/b")).stdout == "right\ntask\n"
+
+
+async def test_a_grader_gets_the_links_that_stay_in_the_allowed_paths(
+    prism: AsyncPrism, untouched: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    script = (
+        "echo new > new; ln -sf new a; ln -sfn dir out; ln -s ../a dir/up; ln -s /repo/src/out/e e;"
+        "rm -r old; ln -s dir old; ln -s /outside/secret leak"
+    )
+    submission = await submit(prism, script)
+    assert submission.ignored == ["/repo/src/leak"]
+    assert "/repo/src/leak" in caplog.text
+    async with prism.create_grader(submission) as grader:
+        result = await grader.exec("cat a old/up e; readlink a out; ls leak", cwd="/repo/src")
+        assert result.stdout.split() == ["new", "new", "task", "new", "dir"]
+
+
+@needs.root
+async def test_no_link_leads_to_a_mount_of_the_grader(prism: AsyncPrism, untouched: str) -> None:
+    submission = await submit(prism, "ln -s dir/expected answer")
+    with pytest.raises(SubmissionError, match="leads to a mount"):
+        await prism.create_grader(submission, volumes={"answers": "/repo/src/dir"})
 
 
 async def test_deep_directories_do_not_block_the_caller(
@@ -312,7 +357,10 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
                 status = (await sandbox.exec(example["PYTEST"], cwd="/repo")).exit_code
             async with prism.create(snapshot="task-1", mounts=[example["DATA"]]) as sandbox:
                 await sandbox.exec(commands, cwd="/repo")
-                submission = await sandbox.submission("task-1", ["/repo/idna"])
+                try:
+                    submission = await sandbox.submission("task-1", ["/repo/idna"])
+                except SubmissionError:
+                    return str(int(status == 0)), "0", "0"
             async with prism.create_grader(submission, mounts=[example["HIDDEN_TESTS"]]) as grader:
                 passes = await example["passes_tests"](grader)
                 is_right = passes and await example["gives_right_answers"](grader)
