@@ -94,6 +94,9 @@ class ExecChannel(Protocol):
             OSError: The exec must not be sent.
         """
 
+    def withdraw(self, number: int, ring: str) -> bool:
+        """Make sure that an exec that was sent never starts. Return False if it is too late."""
+
     async def open_input(self, client: SupervisorClient, number: int) -> int:
         """Return a new descriptor that writes to the stdin of an exec; -1 if it is closed."""
 

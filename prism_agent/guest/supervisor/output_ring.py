@@ -1,5 +1,6 @@
 """Ring files: the supervisor writes the output and the exit status of each exec into one."""
 
+import fcntl
 import os
 from pathlib import Path
 from typing import Final
@@ -57,6 +58,27 @@ class Ring:
     def open(cls, path: Path | str) -> "Ring":
         """Open a ring for reading."""
         return cls(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+    @classmethod
+    def withdraw(cls, path: Path | str) -> bool:
+        """Make a ring unusable, unless a supervisor has begun to start its exec.
+
+        A supervisor locks the ring before it checks its size, and keeps the lock.
+        """
+        try:
+            ring = cls(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC))
+        except OSError:
+            return False
+        try:
+            fcntl.flock(ring.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if ring.header().state is not protocol.State.NEW:
+                return False
+            os.ftruncate(ring.fileno(), 0)
+        except (OSError, ProtocolError):
+            return False
+        finally:
+            ring.close()
+        return True
 
     def fileno(self) -> int:
         """Return the file descriptor."""

@@ -135,6 +135,15 @@ class SharedChannel:
         self._files.put(files.number, files.command, files.has_input)
         return (), -1
 
+    def withdraw(self, number: int, ring: str) -> bool:
+        """Unlink the command. The supervisor starts only what it has unlinked itself."""
+        del ring
+        try:
+            (self._shared.directory / f"{number}{SHARED_SPEC}").unlink()
+        except OSError:
+            return False
+        return True
+
     async def open_input(self, client: SupervisorClient, number: int) -> int:
         """Open the FIFO that is the stdin of an exec."""
         del client

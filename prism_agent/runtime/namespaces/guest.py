@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.processes import count_threads, kill_programs
 from prism_agent.linux.process import Process
 from prism_agent.linux.process_times import ProcessTimes
@@ -89,6 +90,11 @@ class DescriptorChannel:
         os.fchmod(read_end, 0o666)
         os.set_blocking(write_end, False)
         return (command, files.ring, read_end, write_end), write_end
+
+    def withdraw(self, number: int, ring: str) -> bool:
+        """Make the ring unusable."""
+        del number
+        return Ring.withdraw(ring)
 
     async def open_input(self, client: SupervisorClient, number: int) -> int:
         """Ask the supervisor for the descriptor, which it keeps."""

@@ -59,6 +59,15 @@ _WATCH_POLL_S: Final = 0.5
 _NOBODY: Final = User(65_534, 65_534)
 
 
+class _BridgeChannel(DescriptorChannel):
+    """The `ExecChannel` of a bridge, which passes each exec on to its machine."""
+
+    def withdraw(self, number: int, ring: str) -> bool:
+        """Return False: the supervisor in the machine has its own copy of the files."""
+        del number, ring
+        return False
+
+
 class Status(NamedTuple):
     """The last status that a guest has reported. It is untrusted, and only shown to its owner."""
 
@@ -159,7 +168,7 @@ class VmGuest(ProcessGuest):
         memory: GuestMemory | None,
     ) -> None:
         self._directory = location.disk.parent
-        super().__init__(location, DescriptorChannel(self._directory / CONTROL_SOCKET), bridge)
+        super().__init__(location, _BridgeChannel(self._directory / CONTROL_SOCKET), bridge)
         self._runtime_state = runtime_state
         self._memory = memory
         #: Serializes user lookups, because each lookup needs a thread.

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from signal import SIGKILL
 from typing import Final
@@ -36,6 +36,8 @@ from prism_contract.origins import BY_SANDBOX
 _SILENT: Final = "the sandbox's supervisor does not answer"
 #: Five periods of the CPU limit.
 _THROTTLING_SAMPLE_S: Final = 0.5
+#: How long a call waits for a late exec that cannot be withdrawn any more.
+_TAKEN_TIMEOUT_S: Final = 60.0
 
 
 class ExecManager(ExecTracker):
@@ -68,7 +70,8 @@ class ExecManager(ExecTracker):
         Raises:
             QueueFullError: The sandbox cannot run another exec now.
             RequestIdReusedError: A different request with the same id started an exec.
-            SandboxGoneError: The sandbox has ended, or its supervisor does not answer.
+            SandboxGoneError: The sandbox has ended, or its supervisor does not answer. The command
+                is withdrawn.
         """
         end_s = asyncio.get_running_loop().time() + limits.SUPERVISOR_TIMEOUT_S
         exec_: Exec | None = None
@@ -83,11 +86,33 @@ class ExecManager(ExecTracker):
                     exec_ = self._launch(start, exec_id, context)
                 if exec_ is not None:
                     await self._wait_for_supervisor(exec_, end_s)
-        except TimeoutError:
-            raise SandboxGoneError(_SILENT) from None
+        except (TimeoutError, SandboxGoneError) as error:
+            if exec_ is None or not await self._starts_after_all(exec_):
+                raise (
+                    SandboxGoneError(_SILENT) if isinstance(error, TimeoutError) else error
+                ) from None
         if exec_.start_errno:
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
+
+    async def _starts_after_all(self, exec_: Exec) -> bool:
+        """Withdraw a late exec. If the supervisor has just taken it, wait for its start instead."""
+        number = exec_.record.number
+        if exec_.not_received or self._channel is None:
+            return False
+        if self._channel.withdraw(number, exec_.ring_path):
+            self._cancel_timers(exec_)
+            self._drop(exec_)
+            exec_.not_received = True
+            exec_.notify()
+        else:
+            with suppress(TimeoutError):
+                end_s = asyncio.get_running_loop().time() + _TAKEN_TIMEOUT_S
+                await self._wait_for_start(exec_, end_s)
+                return not exec_.not_received
+        # For a supervisor that has stalled in the middle of the start.
+        self.link.send(Message(Request.SIGNAL, number, SIGKILL))
+        return False
 
     async def _wait_for_supervisor(self, exec_: Exec, end_s: float) -> None:
         """Like `_wait_for_start`, but blame programs that take the supervisor's CPU time."""

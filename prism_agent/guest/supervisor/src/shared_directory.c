@@ -52,11 +52,11 @@ static int open_file(uint64_t number, const char *suffix, int flags)
     return open(path, flags | O_NOFOLLOW | O_CLOEXEC);
 }
 
-static void remove_file(uint64_t number, const char *suffix)
+static int remove_file(uint64_t number, const char *suffix)
 {
     char path[256];
     snprintf(path, sizeof path, "%s/%" PRIu64 "%s", shared_directory, number, suffix);
-    unlink(path);
+    return unlink(path);
 }
 
 int open_exec_files(struct exec *exec, int fds[EXEC_FDS], bool with_stdin)
@@ -79,7 +79,9 @@ int open_exec_files(struct exec *exec, int fds[EXEC_FDS], bool with_stdin)
     if (with_stdin && !error && !exec->terminal &&
         (pipe2(&fds[2], O_CLOEXEC) != 0 || fcntl(fds[3], F_SETFL, O_NONBLOCK) != 0))
         error = errno;
-    remove_file(number, SHARED_SPEC);
+    /* The agent unlinks the spec to withdraw a late exec. Only one of the two calls can succeed. */
+    if (remove_file(number, SHARED_SPEC) != 0 && errno == ENOENT)
+        error = ECANCELED;
     remove_file(number, SHARED_RING);
     remove_file(number, SHARED_STDIN);
     return error;

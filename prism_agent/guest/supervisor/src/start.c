@@ -9,6 +9,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
@@ -296,6 +297,9 @@ int start_exec(const struct message *request, int *fds, int fd_count)
     *exec = new_exec(request->exec, terminal);
     struct stat status;
     int error = shared_directory ? open_exec_files(exec, fds, with_stdin) : 0;
+    /* The agent takes this lock to withdraw a late exec, and empties the ring before it unlocks. */
+    if (!shared_directory && flock(fds[1], LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK)
+        error = ECANCELED;
     if (!error && (fstat(fds[1], &status) != 0 || !S_ISREG(status.st_mode) ||
                    status.st_size < RING_HEADER_BYTES + RING_BYTES_MIN ||
                    status.st_size > RING_HEADER_BYTES + (off_t)RING_BYTES_MAX))

@@ -146,6 +146,25 @@ async def test_time_limit_holds_for_a_fork_bomb_that_has_used_up_the_memory(
     assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
 
 
+async def test_a_command_does_not_run_after_its_start_has_failed(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    sandbox = f"sb-hostile-{next(_numbers)}"
+    await control_plane.create(sandbox)
+    before = int((await agent.run(sandbox, ["sh", "-c", "echo $$"])).stdout)
+    (supervisor,) = agent.supervised(sandbox)
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        with pytest.raises(grpc.RpcError, match="supervisor does not answer"):
+            await agent.run(sandbox, ["touch", "/tmp/late"])
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
+    # Process ids are consecutive, so they also show a command that was killed at once.
+    first = await agent.run(sandbox, ["sh", "-c", "test ! -e /tmp/late && echo $$"])
+    assert int(first.stdout) == before + 1
+    await control_plane.delete(sandbox)
+
+
 async def test_a_silent_supervisor_is_the_fault_of_programs_only_at_their_cpu_limit(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:

@@ -54,7 +54,7 @@ async def supervisor(tmp_path: Path, program: Path) -> AsyncIterator[SharedSuper
 
 async def test_missing_or_linked_spec_is_refused(supervisor: SharedSupervisor) -> None:
     supervisor.supervised.client.send(Message(Request.EXEC, 1))
-    assert (await supervisor.supervised.error()).a == errno.ENOENT
+    assert (await supervisor.supervised.error()).a == errno.ECANCELED
     (supervisor.shared / "2.spec").symlink_to("/etc/passwd")
     supervisor.supervised.client.send(Message(Request.EXEC, 2))
     assert (await supervisor.supervised.error()).a == errno.ELOOP
