@@ -21,7 +21,15 @@ class BrokenExample(NamedTuple):
     new: str
 
 
-BROKEN_EXAMPLES: Final[tuple[BrokenExample, ...]] = ()
+BROKEN_EXAMPLES: Final[tuple[BrokenExample, ...]] = (
+    BrokenExample(
+        "docs/examples/rollouts.py",
+        "A submission that replaces a file of the task by a link to outside the allowed paths is a "
+        "`SubmissionError`",
+        old="another file (ignored: /repo/idna/core.py)",
+        new="another file",
+    ),
+)
 
 #: A line of the released docs/surface.txt, or a message of `buf breaking` → the title of its step.
 BROKEN_NAMES: Final[dict[str, str]] = {
