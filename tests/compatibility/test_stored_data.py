@@ -336,7 +336,10 @@ def test_a_backup_and_the_object_store_make_a_new_cluster(
 ) -> None:
     directory = upgraded.cluster.directory
     old = releases.built(upgraded.commit)
-    with old_cluster(tmp_path, old, f"--secrets-key={directory / 'key'}") as made:
+    with (
+        upgraded.cluster.without_agent("one"),  # so that only the object store has the data
+        old_cluster(tmp_path, old, f"--secrets-key={directory / 'key'}") as made,
+    ):
         control = made.control
         run_prismd("restore", f"--from={directory / 'backup'}", *control.address_flags[:4])
         shutil.copytree(upgraded.cluster.control.data / "tls", control.data / "tls")

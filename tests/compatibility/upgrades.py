@@ -86,6 +86,16 @@ class OldCluster:
         self._runner.run(agent.start())
         self.control.wait_for_ready_nodes(name)
 
+    @contextlib.contextmanager
+    def without_agent(self, name: str) -> Iterator[None]:
+        """Stop an agent for the block. Its sandboxes keep running."""
+        agent = self.agents[name]
+        assert self._runner.run(agent.end()) == 0
+        try:
+            yield
+        finally:
+            self._runner.run(agent.start())
+
     def write(self, part: str) -> None:
         """Run a part of `write_data.py` with the earlier commit."""
         variables = {
