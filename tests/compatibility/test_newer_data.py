@@ -46,7 +46,7 @@ def test_the_manual_lists_the_commits_that_the_tests_use() -> None:
     page = (ROOT / "docs/stability.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (\d+) \| (?:`(\w+)`)?", page, re.MULTILINE)
     listed = {int(number): commit for number, commit in rows}
-    assert listed == releases.FORMATS
+    assert listed == releases.FORMATS | {DATA_FORMAT: ""}
     assert list(releases.FORMATS) == list(range(1, DATA_FORMAT))
 
 
