@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final, TypeVar
 
 from prism_client.aio.histories import AsyncStep
-from prism_client.aio.results import Result
+from prism_client.aio.results import OutputTooLargeError, Result
 from prism_contract.errors import SandboxRestoredError
 
 _T = TypeVar("_T")
@@ -148,7 +148,11 @@ async def run_resuming(
     async def has_last_turn() -> bool:
         times = [one.end_time for one, two in pairwise(await read_steps()) if two.kind == "turn"]
         pattern = "|".join((_TIME, _PROMPT, agent.call, agent.result))
-        listed = await run_helper(["sh", "-c", _LIST_MARKS.format(agent.sessions), "sh", pattern])
+        command = ["sh", "-c", _LIST_MARKS.format(agent.sessions), "sh", pattern]
+        try:
+            listed = await run_helper(command)
+        except OutputTooLargeError:  # it would turn the loss into an error of the sandbox
+            return False
         if listed.is_truncated or not times:
             return False
         return is_saved(agent, listed.stdout, times[-1])

@@ -284,6 +284,7 @@ class AsyncSandbox(HintsMixin):
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
+        output_limit: int | None = None,
     ) -> Result:
         """Run Codex or Claude Code, which goes on from its last turn if the node is lost.
 
@@ -296,9 +297,11 @@ class AsyncSandbox(HintsMixin):
             cwd: As for `exec`.
             env: As for `exec`.
             user: As for `exec`.
+            output_limit: As for `exec`.
 
         Raises:
             InvalidArgumentError: Prism cannot continue the session of this command.
+            OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
             SandboxRestoredError: More than the agent is lost, such as a server that it has started.
                 Repeat the episode in a new sandbox.
         """
@@ -318,7 +321,7 @@ class AsyncSandbox(HintsMixin):
                 # The node does not notice a request to another address than that of `model`.
                 if self._sandbox.spec.repeat_with_network:
                     never_repeat(process)
-                return await process.wait()
+                return await process.wait(output_limit=output_limit)
 
         run_helper = partial(self.exec, cwd=cwd, env=env, user=user, helper=True)
         return await run_resuming(resumption.agent, run, run_helper, self.history)

@@ -186,6 +186,7 @@ class Sandbox(HintsMixin):
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
+        output_limit: int | None = None,
     ) -> Result:
         """Run Codex or Claude Code, which goes on from its last turn if the node is lost.
 
@@ -198,13 +199,19 @@ class Sandbox(HintsMixin):
             cwd: As for `exec`.
             env: As for `exec`.
             user: As for `exec`.
+            output_limit: As for `exec`.
 
         Raises:
             InvalidArgumentError: Prism cannot continue the session of this command.
+            OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
             SandboxRestoredError: More than the agent is lost, such as a server that it has started.
                 Repeat the episode in a new sandbox.
         """
-        return run(self._async.run_agent(command, prompt, cwd=cwd, env=env, user=user))
+        return run(
+            self._async.run_agent(
+                command, prompt, cwd=cwd, env=env, user=user, output_limit=output_limit
+            )
+        )
 
     def start_exec(
         self,

@@ -3,10 +3,11 @@
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from prism_client import SandboxRestoredError
+from prism_client import OutputTooLargeError, Result, SandboxRestoredError
 from prism_client.aio.agents import AGENTS, find_resumption, run_resuming
 from prism_client.integrations.harbor_scripts import find_resuming_script
 
@@ -89,6 +90,13 @@ async def test_an_agent_resumes_five_times() -> None:
     assert await _run(_SAVED, losses=5) == [False, *[True] * 5]
     with pytest.raises(SandboxRestoredError):
         await _run(_SAVED, losses=6)
+
+
+async def test_a_session_that_is_too_large_to_list_does_not_hide_the_loss() -> None:
+    run = AsyncMock(side_effect=SandboxRestoredError("lost", metadata={"resumable": "true"}))
+    list_marks = AsyncMock(side_effect=OutputTooLargeError(Result(0), 1))
+    with pytest.raises(SandboxRestoredError):
+        await run_resuming(AGENTS["claude"], run, list_marks, AsyncMock(return_value=[]))
 
 
 async def test_an_agent_does_not_resume_if_more_is_lost() -> None:

@@ -42,6 +42,7 @@ from prism_client.aio.watching import READY, wait_until
 from prism_client.config import ClientConfig
 from prism_client.ports import WAKE
 from prism_contract import errors
+from tests.rigs.fakes.execs import PROGRAMS
 from tests.rigs.fakes.prism import FakePrism
 from tests.rigs.programs import run_program
 from tests.rigs.waiting import wait_for
@@ -118,6 +119,10 @@ async def test_output_is_cut_only_if_the_caller_has_set_a_limit(
         with pytest.raises(ExecError, match="status 7"):
             await sandbox.exec(["count"], check=True)
         assert (await sandbox.exec(["echo", "abcd"], output_limit=4)).is_truncated
+        monkeypatch.setitem(PROGRAMS, "codex", PROGRAMS["echo"])
+        with pytest.raises(OutputTooLargeError):
+            await sandbox.run_agent(["codex", "exec"], "abcd")
+        assert (await sandbox.run_agent(["codex", "exec"], "abcd", output_limit=3)).stdout == "cd\n"
 
 
 async def test_several_tasks_can_wait_for_a_command(fake: FakePrism) -> None:
