@@ -105,8 +105,7 @@ class SecretCipher:
         cipher = self._cipher(key_id)
         if cipher is None:
             raise missing_key(
-                "this control node cannot decrypt it: its --secrets-key does not have the key "
-                f"{key_id}"
+                f"this control node cannot decrypt it: it does not have the key {key_id}"
             )
         try:
             data = base64.b64decode(value[_ID_LENGTH + 1 :])
@@ -129,10 +128,10 @@ class SecretCipher:
         """Return which key is missing, and for how many values; None if all can be decrypted."""
         if not self.unreadable:
             return None
+        file = "the file of --secrets-key" if self._ciphers else "tls/secrets.key in --data-dir"
         return (
-            f"the --secrets-key of the leader lacks the key {', '.join(self._missing_keys)}, so "
-            f"nobody can use {self.unreadable} secrets and passwords of the cluster: add this key "
-            "to the file"
+            f"the leader lacks the key {', '.join(self._missing_keys)}, so nobody can use "
+            f"{self.unreadable} secrets and passwords of the cluster: add this key to {file}"
         )
 
     def needs_reencryption(self, value: str, key_id: str) -> bool:

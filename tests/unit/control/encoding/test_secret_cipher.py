@@ -115,6 +115,14 @@ def test_a_key_is_generated_only_when_all_members_can_receive_it(tmp_path: Path)
     assert later.needs_reencryption(stored, later.common_key())
 
 
+def test_the_advice_for_a_missing_key_names_the_file_that_is_in_use(tmp_path: Path) -> None:
+    stored = SecretCipher(Keyring([OLD])).encrypt("KEY", "text")
+    for given, file in (((), "tls/secrets.key"), ((NEW,), "--secrets-key")):
+        cipher = SecretCipher(Keyring(given, GeneratedKeys(tmp_path)))
+        cipher.record_unreadable([stored])
+        assert file in str(cipher.explain_unreadable())
+
+
 def test_nothing_is_stored_with_a_key_that_is_not_on_the_disk(tmp_path: Path) -> None:
     cipher = SecretCipher(Keyring((), GeneratedKeys(tmp_path / "missing")))
     cipher.may_generate = lambda: True
