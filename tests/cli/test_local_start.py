@@ -41,12 +41,12 @@ def test_advice_for_virtual_machines_starts_the_same_cluster(
         start.check_vm({"message": "no QEMU"}, "kvm")
 
 
-def test_up_does_not_forget_running_agents(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_does_not_forget_the_agents_of_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRISM_AGENTS", "1")
     monkeypatch.setattr(start, "read_settings", lambda: None)
-    monkeypatch.setattr(start, "running_pid", {"agent2": 7}.get)
+    monkeypatch.setattr(start, "started_daemons", lambda: ["agent1", "agent2"])
     monkeypatch.setattr(start, "check_ports", lambda _: pytest.fail("the cluster starts"))
-    with pytest.raises(cluster.ClusterError, match="agent2 still runs"):
+    with pytest.raises(cluster.ClusterError, match="the cluster has agent2"):
         start.up()
 
 
