@@ -68,6 +68,26 @@ async def test_a_load_replaces_the_message_of_an_outage_that_is_over(
     assert [it.rpartition(": ")[2] for it in messages] == ["it is away", "it loads"]
 
 
+async def test_lost_data_in_a_shared_log_ends_a_recovery_only_after_other_nodes_were_tried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    failure = PrismError("it cannot write", reason="SNAPSHOT_FAILED")
+    monkeypatch.setattr(recoveries, "make_snapshot", AsyncMock(side_effect=failure))
+    monkeypatch.setattr(recoveries, "_needed_logs", lambda *_: {"log-1": Mock()})
+    monkeypatch.setattr(recoveries, "LogPlanner", Mock())
+    memory = LeaderMemory()
+    memory.logs_with_lost_data.add("log-1")
+    task = recoveries.Recoveries(Mock(memory=memory), Mock())
+    monkeypatch.setattr(task, "_find_start", lambda _: task._prepare(Mock(), Mock()))
+
+    row = Mock(node_id="b", transition=Mock(failed_nodes=("a",)))
+    with pytest.raises(PrismError, match="it cannot write"):
+        await task._find_start_or_loss(row, may_give_up=True)
+    row.transition.failed_nodes = ("b", "a")
+    command = await task._find_start_or_loss(row, may_give_up=True)
+    assert command.is_final
+
+
 async def _recover(monkeypatch: pytest.MonkeyPatch, errors: list[PrismError]) -> list[object]:
     """Return what a recovery commits if its first attempts fail with these errors."""
     monkeypatch.setattr(recoveries, "_RETRY_MIN_S", 0)

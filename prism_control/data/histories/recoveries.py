@@ -157,6 +157,11 @@ class Recoveries:
                 raise
             if not all(map(LogPlanner(machine).can_read_all, logs.values())):
                 raise  # a node that is away may have what this sandbox needs
+            # Sandboxes share logs, so the lost data may be another's, and the fault this node's.
+            # The scheduler returns to a node that has failed only if no other one has room.
+            tried = row.transition.failed_nodes if row.transition else ()
+            if isinstance(error, _NewNodeError) and row.node_id not in tried:
+                raise
             text = f"it cannot be restored: no replica has a good copy: {error.message[:400]}"
             return DelayHistory(row.id, row.epoch, text, is_final=True)
 
