@@ -1,6 +1,7 @@
 """The driver loop: the only code that changes this member's Raft core."""
 
 import asyncio
+import errno
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -40,7 +41,7 @@ from prism_control.raft.types import (
     Role,
     SoftState,
 )
-from prism_control.storage.errors import DiskFullError
+from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.snapshots import SnapshotStore
 from prism_daemon_base.notifier import Notifier
@@ -116,6 +117,9 @@ class Driver:
         self._published_configuration = (core.configuration, core.is_configuration_final)
         #: Called with each configuration that comes into force.
         self.on_configuration: Callable[[Configuration], None] = lambda _: None
+        #: Called in the disk's thread before each write of the log, to store what entries depend
+        #: on. It may raise an OSError.
+        self.before_write: Callable[[], None] = lambda: None
         self._soft_state = SoftState(Role.FOLLOWER, NO_MEMBER, core.term)
         #: While this member is the leader: index of the first entry of its term. Otherwise 0.
         self._own_term_index = 0
@@ -458,12 +462,19 @@ class Driver:
                     transfer.set_result(ready.transfer.succeeded)
         self._publish_configuration()
 
+    def _write(self, ready: Ready) -> None:
+        try:
+            self.before_write()
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise DiskFullError from None
+            raise StorageError(f"cannot write to --data-dir: {error}") from None
+        self._store.persist(ready.hard_state, ready.snapshot, ready.entries)
+
     async def _persist(self, ready: Ready) -> None:
         while True:
             try:
-                await self._disk.run(
-                    self._store.persist, ready.hard_state, ready.snapshot, ready.entries
-                )
+                await self._disk.run(self._write, ready)
             except DiskFullError as error:
                 # While this loop waits, it acknowledges nothing and sends no heartbeats. So if this
                 # member is the leader, the followers elect another one.

@@ -4,7 +4,6 @@ See docs/adr/0073.
 """
 
 import base64
-import contextlib
 import hashlib
 import os
 from collections.abc import Callable, Collection, Iterable
@@ -13,7 +12,6 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from prism_contract.errors import WrongStateError
 from prism_control.encoding.secret_keys import Keyring, missing_key
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.secrets import ENCRYPTED, RegistryLogin
@@ -63,10 +61,15 @@ class SecretCipher:
         """Return the keys that each member must have before it gets more of the log."""
         return self._generated.keys if self._generated is not None else ()
 
-    def store_generated_keys(self, keys: Iterable[bytes]) -> None:
-        """Store the generated keys of another member. Raises the errors of `GeneratedKeys.add`."""
+    def add_generated_keys(self, keys: Iterable[bytes]) -> None:
+        """Accept the generated keys of another member. Raises like `GeneratedKeys.add`."""
         if self._generated is not None:
             self._generated.add(keys)
+
+    def store_generated_keys(self) -> None:
+        """Write new generated keys to the disk. Blocking. Raises an OSError."""
+        if self._generated is not None:
+            self._generated.store()
 
     def _cipher(self, key_id: str) -> AESGCM | None:
         generated = (AESGCM(key) for key in self.generated_keys() if _key_id(key) == key_id)
@@ -170,9 +173,7 @@ class SecretCipher:
         """Return the first key that all members are known to have; empty if there is none."""
         reported = [self._reported.get(member.id, frozenset()) for member in self.members()]
         if not self._ciphers and not any(reported):
-            # If the key cannot be written, whoever stores a secret gets the error.
-            with contextlib.suppress(WrongStateError):
-                return self._generated_key()
+            return self._generated_key()
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 
     def describe_key_mismatch(self) -> str | None:

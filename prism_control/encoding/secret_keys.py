@@ -69,7 +69,8 @@ class GeneratedKeys:
         data_dir: The data directory. The file is beside the key of the certificate authority.
 
     Attributes:
-        keys: Sorted, so that all members prefer the same one. They are all on the disk.
+        keys: Sorted, so that all members prefer the same one. A new key is only in
+            memory until `store`, which precedes each write of the Raft log.
 
     Raises:
         StartupError: The file exists, but cannot be used.
@@ -78,33 +79,35 @@ class GeneratedKeys:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / "tls" / "secrets.key"
         found = read_keys(self._path, "--data-dir") if os.access(self._path, os.F_OK) else ()
-        self.keys = tuple(sorted(found))
+        self.keys = self._stored = tuple(sorted(found))
 
     def first(self) -> bytes:
-        """Return the key for new texts, and make it if there is none. Raises like `add`."""
+        """Return the key for new texts, and make it if there is none."""
         if not self.keys:
             self.add([os.urandom(_KEY_BYTES)])
         return self.keys[0]
 
     def add(self, keys: Iterable[bytes]) -> None:
-        """Store the keys that are new. That blocks, but normally happens only once.
+        """Accept more keys.
 
         Raises:
-            WrongStateError: The keys are invalid, or cannot be written.
+            WrongStateError: The keys are invalid.
         """
         merged = tuple(sorted({*self.keys, *keys}))
-        if merged == self.keys:
-            return
         if len(merged) > _KEYS_MAX or any(len(key) != _KEY_BYTES for key in merged):
             raise missing_key(f"{self._path} can have {_KEYS_MAX} keys of {_KEY_BYTES} bytes")
-        lines = b"".join(base64.b64encode(key) + b"\n" for key in merged)
-        try:
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            sync_directory(self._path.parent.parent)
-            write_atomically(self._path, lines, durable=True)
-        except OSError as error:
-            raise missing_key(f"cannot write {self._path}: {error.strerror}") from None
         self.keys = merged
+
+    def store(self) -> None:
+        """Write the file if there are new keys. Blocking. Raises an OSError."""
+        keys = self.keys
+        if keys == self._stored:
+            return
+        self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(self._path.parent.parent)
+        lines = b"".join(base64.b64encode(key) + b"\n" for key in keys)
+        write_atomically(self._path, lines, durable=True)
+        self._stored = keys
 
 
 @dataclass(frozen=True, slots=True)

@@ -111,6 +111,7 @@ class ClusterMember:
             policy=policy,
         )
         driver.changed = changed
+        driver.before_write = cipher.store_generated_keys
         cipher.members = lambda: (m for m in driver.configuration.members if m.id != me.id)
         cipher.may_generate = lambda: (
             max(replica.machine.command_version, common_version(core)) >= GENERATED_KEYS_VERSION
@@ -183,7 +184,7 @@ class ClusterMember:
             snapshots=self._snapshots,
             given_up=frozenset(self._identity.given_up),
             record_secrets_keys=self._cipher.record_keys,
-            store_generated_keys=self._cipher.store_generated_keys,
+            add_generated_keys=self._cipher.add_generated_keys,
             record_errors=self._transport.record_errors,
             record_domain=self._record_domain,
         )

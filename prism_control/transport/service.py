@@ -34,7 +34,7 @@ class RaftHandlers:
         record_clock: Called with the sender of each message, and with its wall clock.
         record_secrets_keys: Called with the sender of each stream, and with the ids of its keys for
             secrets.
-        store_generated_keys: Stores keys for secrets durably, or raises a PrismError.
+        add_generated_keys: Called with keys for secrets, before the messages that need them.
         record_errors: Called with the sender of each message, and with its errors about its peers.
         record_domain: Called with the sender of each stream, and with its machine and its zone.
         snapshots: Where received snapshots are written.
@@ -52,7 +52,7 @@ class RaftHandlers:
     snapshots: SnapshotStore
     given_up: frozenset[MemberId] = frozenset()
     record_secrets_keys: Callable[[MemberId, Sequence[str]], None] = lambda _, _ids: None
-    store_generated_keys: Callable[[Sequence[bytes]], None] = lambda _: None
+    add_generated_keys: Callable[[Sequence[bytes]], None] = lambda _: None
     record_errors: Callable[[MemberId, Sequence[raft_pb2.PeerError]], None] = lambda _, _all: None
     record_domain: Callable[[MemberId, str, str], None] = lambda *_: None
 
@@ -100,7 +100,7 @@ class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
                 handlers.record_clock(sender, request.time_ms)
                 handlers.record_errors(sender, request.peer_errors)
                 if request.generated_keys:
-                    handlers.store_generated_keys(request.generated_keys)
+                    handlers.add_generated_keys(request.generated_keys)
                 handlers.receive(_decode(request, sender, handlers.me))
         finally:
             handlers.peer_disconnected(sender)

@@ -1,6 +1,7 @@
 """The driver with a real core, log and state machine: proposals, reads, snapshots, disk errors."""
 
 import asyncio
+import errno
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -259,6 +260,18 @@ async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
     async with node.running():
         await node.driver.read_barrier()
         assert node.replica.machine.sandbox_count == 3
+
+
+async def test_no_entry_is_written_before_the_keys_that_it_needs(node: Node) -> None:
+    async with node.running():
+        await node.until_leader()
+        node.driver.before_write = mock.Mock(side_effect=OSError(errno.ENOSPC, "full"))
+        with pytest.raises(OutcomeUnknownError):
+            await node.create("meanwhile")
+        assert node.replica.machine.sandbox_count == 0
+        node.driver.before_write = mock.Mock()
+        await node.create("after")
+        assert node.replica.machine.sandbox_count == 2
 
 
 async def test_member_goes_on_after_a_failed_snapshot(node: Node) -> None:

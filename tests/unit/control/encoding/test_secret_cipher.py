@@ -109,6 +109,7 @@ def test_a_key_is_generated_only_when_all_members_can_receive_it(tmp_path: Path)
     assert cipher.needs_reencryption("text", cipher.common_key())
     stored = cipher.encrypt("KEY", "text")
     assert "text" not in stored
+    cipher.store_generated_keys()
     # After a restart, a key of the operator takes over.
     later = SecretCipher(Keyring([bytes(32)], GeneratedKeys(tmp_path)))
     assert later.decrypt("KEY", stored) == "text"
@@ -121,11 +122,3 @@ def test_the_advice_for_a_missing_key_names_the_file_that_is_in_use(tmp_path: Pa
         cipher = SecretCipher(Keyring(given, GeneratedKeys(tmp_path)))
         cipher.record_unreadable([stored])
         assert file in str(cipher.explain_unreadable())
-
-
-def test_nothing_is_stored_with_a_key_that_is_not_on_the_disk(tmp_path: Path) -> None:
-    cipher = SecretCipher(Keyring((), GeneratedKeys(tmp_path / "missing")))
-    cipher.may_generate = lambda: True
-    assert cipher.common_key() == ""
-    with pytest.raises(WrongStateError, match="cannot write"):
-        cipher.encrypt("KEY", "text")
