@@ -15,10 +15,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.container import Container, Context
 from prism_cli.docker.events import Events
-from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call, DockerError
+from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call, DockerError, refuse
 from prism_cli.docker.images import Images
 from prism_cli.docker.networks import Networks
-from prism_cli.docker.values import allows_platform, find_by_prefix, new_id
+from prism_cli.docker.values import allows_platform, find_by_prefix, is_set, new_id
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
@@ -186,14 +186,16 @@ class Engine:
         return self._architecture or "amd64"
 
     async def check_platform(self, call: Call) -> None:
-        """Warn if a pull or a build requests a platform that differs from the nodes' platform."""
-        if call.text("platform") and not allows_platform(call, await self.architecture()):
-            self.warn(f"Prism ignores the platform {call.text('platform')}: nodes use their own")
+        """Refuse a pull or a build for a platform that differs from the nodes' platform."""
+        if not call.text("platform") or allows_platform(call, await self.architecture()):
+            return
+        why = f"the nodes run linux/{await self.architecture()}"
+        raise refuse(f"the platform {call.text('platform')}", why)
 
     def warn_ignored_parameters(self, call: Call, action: str, names: str) -> None:
-        """Warn of each of these parameters that a request sets."""
+        """Warn of each of these hints that a request sets."""
         for name in names.split():
-            if call.flag(name) and call.text(name) not in ("null", "[]", "{}"):
+            if is_set(call, name):
                 self.warn(f"Prism ignores the parameter {name} of {action}")
 
     def container(self, reference: str) -> Container:

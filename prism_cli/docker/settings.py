@@ -1,4 +1,4 @@
-"""Parses a request to create a container. Each field is used, refused, or causes a warning."""
+"""Parses a request to create a container. Each field is used, refused, or only a hint."""
 
 import hashlib
 import os
@@ -24,19 +24,32 @@ from prism_formats.archive import links
 _NODE_NOT_SHARED: Final = "a sandbox shares nothing with its node"
 _SANDBOXES_NOT_SHARED: Final = "sandboxes share only volumes and networks"
 #: The reasons why fields are refused. Other unread fields are also refused, with a generic reason,
-#: unless they match `_HARMLESS`.
+#: unless they match `_HINTS`.
 _REFUSED: Final = {
     "privileged": "a command has the privileges of its container: create it with --privileged",
     "pidmode": _SANDBOXES_NOT_SHARED,
     "volumesfrom": "mount the same named volume in both containers",
     "links": "put both containers on one network",
     "volumedriver": "volumes are on the nodes of the cluster",
+    "ipcmode": f"{_NODE_NOT_SHARED}; for more shared memory, use --shm-size",
+    "cpusetcpus": "the node chooses the cores; limit their number with --cpus",
+    "dns": "containers resolve the names of `prismctl docker --allow-dns`",
+    "sysctls": "a privileged container can set them itself",
+    "macaddress": "containers reach each other by name",
 }
-#: Fields that tune or harden a container. Ignoring them does not weaken the sandbox's isolation.
-_HARMLESS: Final = re.compile(
-    "annotations|blkio.*|capdrop|cgroup.*|cpu.*|devicecgrouprules|dns.*|domainname|"
-    "io.*|ipcmode|isolation|kernelmemory.*|macaddress|maskedpaths|memoryswap.*|oom.*|"
-    "readonly.*|securityopt|shmsize|sysctls|ulimits|usernsmode|utsmode"
+#: Fields that can change neither a result nor a protection, so they are ignored: notes, weights
+#: among the containers of a machine, and swap, which Docker also ignores on a machine without it.
+_HINTS: Final = re.compile(
+    "annotations|blkioweight(device)?|cpushares|memoryswap(piness)?|oomscoreadj|"
+    "capdrop|readonlyrootfs|securityopt|shmsize|ulimits"
+)
+#: Values that ask for what each sandbox has. Some clients always send them.
+_DEFAULTS: Final = (
+    ("cgroupnsmode", "private"),
+    ("ipcmode", "private"),
+    ("ipcmode", "shareable"),
+    ("isolation", "default"),
+    ("memoryswappiness", -1),
 )
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
 _RESTART_POLICIES: Final = ("", "no", "always", "unless-stopped", "on-failure")
@@ -124,12 +137,12 @@ def read_restart_policy(host: Fields) -> tuple[str, int]:
 
 
 def check_unread(fields: Fields) -> list[str]:
-    """Return a warning for each harmless field that was not read. Refuse all others."""
+    """Return a warning for each hint that was not read. Refuse all others."""
     warnings = []
     for name in fields.unread():
-        if (name.lower(), fields.raw[name]) in (("memoryswappiness", -1), ("ipcmode", "private")):
-            continue  # clients send these defaults
-        if not _HARMLESS.fullmatch(name.lower()):
+        if (name.lower(), fields.raw[name]) in _DEFAULTS:
+            continue
+        if not _HINTS.fullmatch(name.lower()):
             raise refuse(name, _REFUSED.get(name.lower(), "a sandbox has no such setting"))
         warnings.append(f"Prism ignores {name}: a sandbox has no such setting")
     return warnings
@@ -200,8 +213,10 @@ class ContainerSettings:
         spec = pb.SandboxSpec(limits=read_limits(host), runtime=_RUNTIMES[runtime])
         spec.privileged = self._read_privileges(host)
         spec.env.update(to_variables(body.texts("Env")))
-        if size := host.part("StorageOpt").get("size", ""):
+        storage = host.part("StorageOpt")
+        if size := storage.get("size", ""):
             spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])I?B?$", r"\1i", size.upper()))
+        check_unread(storage)
         for request in host.parts("DeviceRequests"):
             # "All" means one device: a sandbox has exclusive use of its devices, and its node is
             # not known yet.
@@ -346,6 +361,8 @@ def read_aliases(endpoint: Fields) -> list[str]:
         raise refuse("fixed addresses", "containers reach each other by name")
     if endpoint.part("DriverOpts").raw or endpoint.texts("Links"):
         raise refuse("options and links of an endpoint", "containers reach each other by name")
+    if endpoint.get("MacAddress", "") or endpoint.get("IPAddress", ""):
+        raise refuse("fixed addresses", "containers reach each other by name")
     return endpoint.texts("Aliases")
 
 

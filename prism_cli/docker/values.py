@@ -186,6 +186,11 @@ def time_parameter(call: Call, name: str) -> int:
     )
 
 
+def is_set(call: Call, name: str) -> bool:
+    """Return whether a parameter of the query is neither false, nor 0, nor empty JSON."""
+    return call.flag(name) and call.text(name) not in ("null", "[]", "{}")
+
+
 def allows_platform(call: Call, architecture: str) -> bool:
     """Return whether the parameter `platform` is missing, or means Linux on an architecture."""
     requested = call.text("platform").replace("x86_64", "amd64").replace("aarch64", "arm64")

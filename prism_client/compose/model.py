@@ -43,6 +43,19 @@ class HealthCheck:
 
 
 @dataclass(frozen=True)
+class Restart:
+    """When the command of a service starts again after it has ended.
+
+    Attributes:
+        is_always: Whether it also starts again after a success.
+        count_max: How often it starts again. 0 means that there is no limit.
+    """
+
+    is_always: bool
+    count_max: int = 0
+
+
+@dataclass(frozen=True)
 class CopiedFile:
     """A file or directory of the project that a service sees at a path.
 
@@ -79,6 +92,12 @@ class Service:
             networks, or none.
         directories: The local directory of each bind mount, by target path.
         may_get_rules: Whether its sandbox can get network rules later, although it has none now.
+        restart: When its command starts again. If None, it never does.
+        has_terminal: Whether its command has a terminal.
+        has_input: Whether the standard input of its command stays open.
+        is_logged: Whether the logs of its sandbox have the output of its command.
+        architecture: The architecture that its node must have, such as amd64. Empty: any.
+        may_pull: Whether its image is pulled if the cluster does not have it.
     """
 
     name: str
@@ -99,6 +118,12 @@ class Service:
     is_internal: bool = False
     directories: Mapping[str, Path] = field(default_factory=dict)
     may_get_rules: bool = False
+    restart: Restart | None = None
+    has_terminal: bool = False
+    has_input: bool = False
+    is_logged: bool = True
+    architecture: str = ""
+    may_pull: bool = True
 
 
 @dataclass(frozen=True)

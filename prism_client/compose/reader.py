@@ -9,7 +9,7 @@ from typing import Any, Final
 from prism_client.compose.documents import Parser
 from prism_client.compose.files import Loader, Scope, add_variables
 from prism_client.compose.model import ComposeError, Project, Service
-from prism_client.compose.service import ServiceReader
+from prism_client.compose.service import ADDRESSES_HINT, ServiceReader
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_list, to_text
 from prism_client.compose.variables import Expander, read_limited
 from prism_contract.egress import MEMBERS_MAX
@@ -126,7 +126,7 @@ def parse_project(
         raise ComposeError(f"services: {len(chosen)}; use at most {MEMBERS_MAX}")
     project = to_project_name(name)
     volumes = _read_volumes(contents.get("volumes"), project)
-    networks = _read_networks(contents.get("networks"), docker_name, warnings)
+    networks = _read_networks(contents.get("networks"), docker_name)
     reader = ServiceReader(contents, volumes, networks, warnings)
     services = _in_order([reader.read(key, chosen) for key in chosen])
     shared = frozenset(
@@ -154,7 +154,7 @@ def _to_name(text: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
 
 
-def _read_networks(given: Any, project: str, warnings: list[str]) -> dict[str, str]:
+def _read_networks(given: Any, project: str) -> dict[str, str]:
     """Return the name of each network."""
     names = {}
     for key, value in {"default": None, **expect_mapping(given or {}, "networks")}.items():
@@ -164,8 +164,8 @@ def _read_networks(given: Any, project: str, warnings: list[str]) -> dict[str, s
         check_keys(settings, known, f"networks.{key}.", hints)
         if settings.get("driver", "bridge") != "bridge":
             raise ComposeError(f"networks.{key}.driver: not supported")
-        if settings.get("ipam"):
-            warnings.append(f"networks.{key}.ipam is ignored: Prism chooses the addresses")
+        if settings.get("ipam") not in (None, {}, {"driver": "default"}):
+            raise ComposeError(f"networks.{key}.ipam: not supported: {ADDRESSES_HINT}")
         names[key] = to_text(settings.get("name")) or f"{project}_{key}"
     return names
 

@@ -7,6 +7,12 @@ from typing import Any, Final, get_args
 from prism_client.compose.files import LocalPath
 from prism_client.compose.model import Build, ComposeError, Condition, HealthCheck, Service
 from prism_client.compose.mounts import Mounts
+from prism_client.compose.policies import (
+    read_architecture,
+    read_logging,
+    read_pull_policy,
+    read_restart,
+)
 from prism_client.compose.values import (
     check_keys,
     expect_list,
@@ -37,9 +43,10 @@ _KEYS: Final = frozenset({
     "ports", "volumes", "depends_on", "healthcheck", "cpus", "mem_limit", "mem_reservation",
     "pids_limit", "deploy", "networks", "network_mode", "hostname", "container_name", "labels",
     "profiles", "secrets", "configs", "links", "runtime", "gpus", "scale",
-    "privileged", "cap_add", "devices",
-    # These make no difference: every sandbox has an init process and accepts commands.
-    "init", "stdin_open", "tty", "stop_grace_period", "expose",
+    "privileged", "cap_add", "devices", "restart", "logging", "platform", "pull_policy",
+    "stdin_open", "tty",
+    # These make no difference: every sandbox has an init process, and all ports are open.
+    "init", "stop_grace_period", "expose",
 })  # fmt: skip
 #: The runtimes of Docker that Prism has too. Empty: the default of the node.
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
@@ -48,44 +55,44 @@ _PORTS: Final = re.compile(
 )
 #: Only this many ports of a range are shown.
 _PORTS_MAX: Final = 32
-#: Keys that are ignored because most programs do not need them, each with its warning text.
+ADDRESSES_HINT: Final = "Prism chooses the addresses, so use the name of the service"
+#: What to do instead of keys that are refused.
+_INSTEAD: Final = {
+    "sysctls": "a service with `privileged: true` can set them itself",
+    "dns": "name the allowed hosts: `x-prism: {allow_dns: [...]}`",
+    "stop_signal": "the command gets SIGTERM",
+}
+_INSTEAD_IN_BUILD: Final = {
+    "labels": "write LABEL in the Dockerfile",
+    "network": "a build reaches what `x-prism` allows",
+    "no_cache": "use `prismctl image build --no-cache`, and name the result in `image`",
+    "platforms": "write the `platform` of the service",
+    "pull": "pull the base image with `prismctl image pull`",
+    "tags": "the image has the name in `image`",
+}
+_INSTEAD_IN_NETWORK: Final = dict.fromkeys(
+    ("ipv4_address", "ipv6_address", "mac_address"), ADDRESSES_HINT
+)
+#: Keys that can change neither a result nor a protection, each with its warning text.
 _IGNORED: Final = {
-    "restart": "a command that ends is not started again",
-    "logging": "`prismctl logs` shows the output",
+    "develop": "it is only for `docker compose watch`",
     "cap_drop": "each sandbox has the capabilities of a Docker container",
     "security_opt": "sandboxes are isolated in their own way",
     "ulimits": "sandboxes have limits of their own",
-    "sysctls": "a sandbox cannot change settings of the kernel",
     "shm_size": "shared memory can use all memory of the sandbox",
     "tmpfs": "the path is an ordinary directory",
     "read_only": "the sandbox can write to its own copy of the image",
-    "dns": "names are resolved as `x-prism` allows",
     "extra_hosts": "names are resolved as `x-prism` allows",
-    "platform": "images are for the architecture of the node",
-    "pull_policy": "an image is pulled if its node does not have it",
-    "stop_signal": "the signal of the image is used",
-    "develop": "files are copied once",
 }
-_IGNORED_IN_DEPLOY: Final = {
-    "restart_policy": _IGNORED["restart"],
-    "update_config": "there is one sandbox for each service",
-    "rollback_config": "there is one sandbox for each service",
-    "placement": "all services are on one node",
-    "labels": "they are those of a Swarm service",
-    "mode": "there is one sandbox for each service",
-    "endpoint_mode": "services reach each other by name",
-}
-_IGNORED_IN_BUILD: Final = {
-    **dict.fromkeys(("cache_from", "cache_to", "no_cache"), "Prism has a build cache of its own"),
-    "labels": "write LABEL in the Dockerfile",
-    "network": "a build reaches what `x-prism` allows",
-    "platforms": _IGNORED["platform"],
-    "pull": _IGNORED["pull_policy"],
-    "tags": "the image has the name in `image`",
-}
+_IGNORED_IN_DEPLOY: Final = dict.fromkeys(
+    ("endpoint_mode", "labels", "mode", "placement", "rollback_config", "update_config"),
+    "it is only for Docker Swarm",
+)
+_IGNORED_IN_BUILD: Final = dict.fromkeys(
+    ("cache_from", "cache_to"), "Prism has a build cache of its own"
+)
 _IGNORED_IN_NETWORK: Final = dict.fromkeys(
-    ("ipv4_address", "ipv6_address", "mac_address", "priority", "gw_priority"),
-    "Prism chooses the addresses, so use the name of the service",
+    ("priority", "gw_priority"), "a sandbox has one address for all its networks"
 )
 #: GPUs as the CDI files of NVIDIA name them.
 GPU: Final = "nvidia.com/gpu"
@@ -122,7 +129,8 @@ class ServiceReader:
         where = f"services.{name}."
         values = chosen[name]
         self._ignore(values, _IGNORED, where)
-        check_keys(values, {*_KEYS, *_IGNORED}, where)
+        defaults = {"stop_signal"} if values.get("stop_signal") in ("SIGTERM", "TERM") else set()
+        check_keys(values, {*_KEYS, *_IGNORED, *defaults}, where, _INSTEAD)
         image = to_text(values.get("image"))
         build = self._read_build(values.get("build"), f"{where}build")
         if not image and build is None:
@@ -137,7 +145,7 @@ class ServiceReader:
             options["volumes"] = mounts.volumes
         if mounts.mounts:
             options["mounts"] = mounts.mounts
-        networks, aliases = self._read_networks(values, len(chosen), where)
+        networks, aliases = self._read_networks(values, where)
         for other in chosen.values():
             aliases += [alias for service, alias in _read_links(other) if service == name]
         hostnames = [name, values.get("hostname"), values.get("container_name"), *aliases]
@@ -159,6 +167,12 @@ class ServiceReader:
             networks=networks,
             is_internal=self._is_internal(values),
             directories=mounts.directories,
+            restart=read_restart(values, where),
+            has_terminal=to_flag(values.get("tty")),
+            has_input=to_flag(values.get("stdin_open")),
+            is_logged=read_logging(values, where),
+            architecture=read_architecture(values, where),
+            may_pull=read_pull_policy(values, where),
         )
 
     def _is_internal(self, values: Mapping[str, Any]) -> bool:
@@ -171,19 +185,14 @@ class ServiceReader:
         )
 
     def _read_networks(
-        self, values: Mapping[str, Any], services: int, where: str
+        self, values: Mapping[str, Any], where: str
     ) -> tuple[tuple[str, ...], list[str]]:
         """Return the networks of a service, and its aliases in them."""
         mode = values.get("network_mode")
         hint = "name the allowed addresses: `x-prism: {allow_dns: [...]}`"
         if mode and values.get("networks"):
             raise ComposeError(f"{where}network_mode: cannot be combined with `networks`")
-        if mode == "host" and services == 1:
-            self.warnings.append(
-                f"{where}network_mode: host is ignored: the sandbox has a network of its own; "
-                + hint
-            )
-        elif mode not in (None, "", "none", "bridge"):
+        if mode not in (None, "", "none", "bridge"):
             raise ComposeError(f"{where}network_mode: not supported: {hint}")
         if mode:
             return ("bridge",) if mode == "bridge" else (), []
@@ -195,7 +204,9 @@ class ServiceReader:
                 raise ComposeError(f"{place}: is missing in the `networks` of the file")
             settings = expect_mapping(value or {}, place)
             self._ignore(settings, _IGNORED_IN_NETWORK, f"{place}.")
-            check_keys(settings, {"aliases", *_IGNORED_IN_NETWORK}, f"{place}.")
+            check_keys(
+                settings, {"aliases", *_IGNORED_IN_NETWORK}, f"{place}.", _INSTEAD_IN_NETWORK
+            )
             names.add(self._networks[key])
             aliases += to_list(settings.get("aliases") or [], f"{place}.aliases")
         return tuple(sorted(names)), aliases
@@ -271,7 +282,8 @@ class ServiceReader:
         """
         deploy = expect_mapping(values.get("deploy") or {}, f"{where}deploy")
         self._ignore(deploy, _IGNORED_IN_DEPLOY, f"{where}deploy.")
-        check_keys(deploy, {"resources", "replicas", *_IGNORED_IN_DEPLOY}, f"{where}deploy.")
+        known = {"resources", "replicas", "restart_policy", *_IGNORED_IN_DEPLOY}
+        check_keys(deploy, known, f"{where}deploy.")
         for key, count in (
             ("deploy.replicas", deploy.get("replicas")),
             ("scale", values.get("scale")),
@@ -319,7 +331,7 @@ class ServiceReader:
         return total
 
     def _ignore(self, values: Mapping[str, Any], ignored: Mapping[str, str], where: str) -> None:
-        """Add a warning for each key that has an effect only in Docker."""
+        """Add a warning for each key that is only a hint."""
         self.warnings += [
             f"{where}{key} is ignored: {ignored[key]}"
             for key, value in values.items()
@@ -330,9 +342,10 @@ class ServiceReader:
         if values is None:
             return None
         self._ignore(values, _IGNORED_IN_BUILD, f"{where}.")
-        check_keys(
-            values, {"context", "dockerfile", "target", "args", *_IGNORED_IN_BUILD}, f"{where}."
-        )
+        known = {"context", "dockerfile", "target", "args", *_IGNORED_IN_BUILD}
+        if values.get("network") == "default":
+            known.add("network")
+        check_keys(values, known, f"{where}.", _INSTEAD_IN_BUILD)
         context: LocalPath = values["context"]
         if "://" in context.text or context.text.startswith("git@"):
             raise ComposeError(f"{where}.context: {context.text}: clone it, and name the directory")

@@ -173,13 +173,12 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
         services:
           web:
             image: nginx
-            restart: unless-stopped
+            develop: {watch: [{action: rebuild, path: .}]}
             user: $NOBODY
-            logging: {driver: json-file}
             cap_add: [SYS_NICE]
             volumes: ["./conf:/data", "./new:/var/lib/db", "..:/up", /app/node_modules]
             labels: ["traefik.http.routers.web.rule=Host(`example.com`)", "team=search"]
-            deploy: {restart_policy: {condition: any}, resources: {reservations: {memory: 1g}}}
+            deploy: {mode: replicated, resources: {reservations: {memory: 1g}}}
           db: {image: postgres, restart: "no", privileged: false}
         """,
     )
@@ -189,15 +188,14 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
     assert web.options["reserved_memory"] == 1 << 30
     found = "\n".join(project.warnings)
     for words in (
-        "services.web.restart is ignored: a command that ends is not started again",
+        "services.web.develop is ignored",
         "the variable NOBODY is not set",
-        "services.web.logging",
         "services.web.cap_add",
         "./conf: the sandbox gets a copy",
         "./new does not exist",
         ".. is outside",
         "services.web.labels",
-        "services.web.deploy.restart_policy",
+        "services.web.deploy.mode",
     ):
         assert words in found
     assert "services.db" not in found

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from prism_client import AsyncPrism, ClientError
+from prism_client.compose.model import ComposeError
 from tests import needs
 from tests.rigs.shared import Project
 
@@ -147,3 +148,38 @@ async def test_prismctl_creates_the_services_and_says_how_to_reach_them(
     project.prismctl("sandbox", "rm", "-l", "compose=stall")
     refused = project.prismctl(*create, "--memory", "1Gi", status=2)
     assert "cannot be combined with --compose" in refused.stderr
+
+
+async def test_the_command_of_a_service_has_its_policies(prism: AsyncPrism, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        """
+        x-all: &all {image: "busybox:1", mem_limit: 64m, network_mode: none}
+        services:
+          retried:
+            <<: *all
+            restart: on-failure:5
+            command: [sh, -c, "echo run >> /runs; [ $$(wc -l < /runs) = 2 ]"]
+          waiting:
+            <<: *all
+            depends_on: {retried: {condition: service_completed_successfully}}
+            stdin_open: true
+            command: cat
+          again:
+            <<: *all
+            restart: always
+            tty: true
+            pull_policy: never
+            command: [sh, -c, "[ -t 1 ] && echo terminal >> /runs"]
+            healthcheck: {test: "[ $$(wc -l < /runs) -ge 2 ]", interval: 1s, retries: 60}
+        """
+    )
+    async with prism.compose(tmp_path) as services:
+        assert await services["retried"].files.read_bytes("/runs") == b"run\n" * 2
+        assert [each.is_running for each in await services["waiting"].execs()] == [True]
+    for key, value in (("platform", "linux/s390x"), ("pull_policy", "never")):
+        image = "busybox:1" if key == "platform" else "localhost/missing:1"
+        text = f"services: {{a: {{image: '{image}', {key}: {value}}}}}"
+        (tmp_path / "compose.yaml").write_text(text)
+        with pytest.raises(ComposeError, match=f"services.a.{key}: "):
+            async with prism.compose(tmp_path):
+                pass

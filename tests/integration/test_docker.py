@@ -692,15 +692,13 @@ async def test_parameters_that_would_change_the_result_are_not_dropped(
         for until in ("1h30m", "2001-02-03T04:05:06Z", "1000.5"):
             assert not own.containers.prune({"until": until})["ContainersDeleted"]
         assert own.containers.prune({"until": "1ns"})["ContainersDeleted"] == [box.id]
-        with pytest.raises(APIError):
-            own.images.build(fileobj=io.BytesIO(b"WRONG"), pull=True, platform="linux/s390x")
+        context = io.BytesIO(b"WRONG")
+        assert "pull of a build" in status_of(own.images.build, fileobj=context, pull=True)[1]
+        assert "s390x" in status_of(own.images.pull, IMAGE, platform="linux/s390x")[1]
 
     async with own_engine(project, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
-    assert said == [
-        "Prism ignores the parameter pull of a build",
-        "Prism ignores the platform linux/s390x: nodes use their own",
-    ]
+    assert not said
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,9 @@ from typing import IO, Any, Final
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.routes.images import add_tag, emit_image_event, new_reference, with_progress
+from prism_cli.docker.settings import read_limits
 from prism_cli.docker.tar import read_tar, spooled
+from prism_cli.docker.values import Fields, is_set
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
 from prism_contract.image_names import short_name
@@ -22,11 +24,13 @@ _REFUSED: Final = {
     "extrahosts": "builds reach the names of `prismctl docker --allow-dns`",
     "outputs": "the result is an image of the cluster",
     "session": "it is a part of BuildKit; set DOCKER_BUILDKIT=0",
+    "pull": "pull the base image before the build",
+    "squash": "leave files out with a multi-stage build",
+    **dict.fromkeys(("cpusetcpus", "cpusetmems"), "the node chooses the cores; use --cpu-quota"),
+    **dict.fromkeys(("cgroupparent", "shmsize", "ulimits"), "builds have no such setting"),
 }
-_IGNORED: Final = (
-    "cachefrom cgroupparent cpuperiod cpuquota cpusetcpus cpusetmems cpushares memswap pull "
-    "shmsize squash ulimits"
-)
+#: Parameters that change only how long a build takes.
+_HINTS: Final = "cachefrom cpushares memswap"
 
 
 @route("POST", "/build/prune")
@@ -41,9 +45,12 @@ async def build(engine: Engine, call: Call) -> None:
     if call.text("version") == "2":
         raise refuse("BuildKit", "set DOCKER_BUILDKIT=0")
     for name, why in _REFUSED.items():
-        if call.text(name):
+        if is_set(call, name):
             raise refuse(f"the parameter {name} of a build", why)
-    engine.warn_ignored_parameters(call, "a build", _IGNORED)
+    if (network := call.text("networkmode")) not in ("", "default", "bridge", "none"):
+        why = "it reaches what --allow and --allow-dns of `prismctl docker` say"
+        raise refuse(f"the network {network} for a build", why)
+    engine.warn_ignored_parameters(call, "a build", _HINTS)
     await engine.check_platform(call)
     references = [new_reference(engine, name) for name in call.texts("t") or [""]]
     with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
@@ -99,13 +106,12 @@ def _sandbox_options(engine: Engine, call: Call) -> Any:
     options["labels"] = dict(engine.template.spec.labels)
     if memory := call.number("memory", 0):
         options["memory"] = memory
+    quota = {"CpuQuota": call.number("cpuquota", 0), "CpuPeriod": call.number("cpuperiod", 0)}
+    if millicores := read_limits(Fields(quota)).cpu_millicores:
+        options["cpu"] = millicores / 1000
     if call.text("networkmode") == "none":
         for name in ("allow", "allow_dns", "downloads"):
             options.pop(name, None)
-    elif call.text("networkmode") not in ("", "default", "bridge"):
-        engine.warn(
-            "Prism ignores the network of a build: it reaches what --allow and --allow-dns say"
-        )
     return options
 
 

@@ -304,7 +304,8 @@ async def remove(engine: Engine, call: Call, name: str) -> None:
 @route("GET", "/containers/{}/top")
 async def top(engine: Engine, call: Call, name: str) -> Any:
     """Return the processes of a container, with their PIDs inside the container."""
-    engine.warn_ignored_parameters(call, "top", "ps_args")
+    if call.text("ps_args") not in ("", "-ef"):
+        raise refuse("options of top", "run ps with `docker exec`")
     result = (
         await engine.container(name)
         .running_box()

@@ -205,6 +205,8 @@ async def create(engine: Engine, call: Call) -> None:
     await engine.check_platform(call)
     engine.warn_ignored_parameters(call, "an import", "message")
     if name := call.text("fromImage"):
+        if not call.text("tag") and ":" not in name.rpartition("/")[2]:
+            raise refuse("pulling all tags of an image", "name one tag")
         await with_progress(
             engine, call, _pull(engine, call, join_reference(name, call.text("tag")))
         )

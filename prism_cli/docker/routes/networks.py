@@ -1,13 +1,18 @@
 """Routes for networks."""
 
 import re
-from typing import Any
+from typing import Any, Final
 
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.networks import Network
 from prism_cli.docker.settings import read_aliases
 from prism_cli.docker.values import Fields, Filters, format_time
+
+#: Options of a network that can change neither a result nor a protection, and default values.
+_HARMLESS_OPTIONS: Final = re.compile(
+    r"com\.docker\.network\.(driver\.mtu=.*|bridge\.(name=.*|enable_(icc|ip_masquerade)=true))"
+)
 
 
 def _members(engine: Engine, network: Network) -> dict[str, Any]:
@@ -62,17 +67,25 @@ async def create(engine: Engine, call: Call) -> None:
         options=body.part("Options").raw,
         is_attachable=body.get("Attachable", False),
     )
-    for field in body.unread():
-        if field.lower() in ("configfrom", "configonly", "ingress"):
-            raise refuse(f"{field} of a network", "all networks are like bridge")
-    has_addresses = body.get("EnableIPv6", False) or body.part("IPAM").parts("Config")
+    _check_settings(body)
     engine.networks.add(network)
-    warning = ""
-    if has_addresses or network.options:
-        warning = f"Prism ignores the addresses and options of the network {network.name}"
-        engine.warn(warning)
     _emit_event(engine, network, "create")
-    call.respond(201, {"Id": network.id, "Warning": warning})
+    call.respond(201, {"Id": network.id, "Warning": ""})
+
+
+def _check_settings(body: Fields) -> None:
+    """Refuse the settings of a new network that were not read, unless they change nothing."""
+    addresses = body.part("IPAM")
+    is_default = addresses.get("Driver", "") in ("", "default") and not any(addresses.unread())
+    if addresses.parts("Config") or not is_default or not body.get("EnableIPv4", True):
+        raise refuse("choosing the addresses of a network", "containers reach each other by name")
+    for name, value in body.part("Options").raw.items():
+        if not _HARMLESS_OPTIONS.fullmatch(f"{name}={value}"):
+            raise refuse(f"the option {name} of a network", "all networks are like bridge")
+    body.get("CheckDuplicate", False)  # as in Docker, names are always unique
+    for field in body.unread():
+        if (field.lower(), body.raw[field]) != ("scope", "local"):
+            raise refuse(f"{field} of a network", "all networks are like bridge")
 
 
 @route("GET", "/networks")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1 import volume_pb2
 
@@ -21,6 +22,7 @@ from prism_client.aio.composing.health import (
     wait_until_healthy,
     wait_until_quiet,
 )
+from prism_client.aio.composing.restarts import with_restarts
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
@@ -242,7 +244,15 @@ class _Start:
     async def create(self, service: Service) -> None:
         """Create the sandbox of a service, and copy its files into it."""
         options = self._options_of(service)
-        request = make_request(self._built.get(service.name, service.image), options)
+        image = self._built.get(service.name, service.image)
+        if not service.may_pull and image != "host":
+            try:
+                await read_image(self._connection, image)
+            except NotFoundError as error:
+                raise ComposeError(
+                    f"services.{service.name}.pull_policy: {error.message}"
+                ) from None
+        request = make_request(image, options)
         if service.may_get_rules:
             request.spec.network.mode = pb.NETWORK_MODE_EGRESS
         private = self._private if service.networks else None
@@ -255,6 +265,8 @@ class _Start:
         timeout_s = start_timeout_s(options)
         created = await start_sandbox(self._connection, request, timeout_s, self._on_create)
         sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
+        if service.architecture:
+            await self._check_architecture(service, created[1].node_id)
         await copy_files(sandbox, service)
         if service.working_dir and not await sandbox.files.exists(service.working_dir):
             await sandbox.files.make_directory(service.working_dir)
@@ -264,6 +276,15 @@ class _Start:
                 await sandbox.exec(command, user="root", helper=True)
         if any(mount.seal for mount in request.spec.mounts):
             await sandbox.restart()
+
+    async def _check_architecture(self, service: Service, node_id: str) -> None:
+        request = node_pb2.GetNodeRequest(node=node_id)
+        node = await self._connection.call(lambda stubs: stubs.nodes.GetNode, request)
+        if node.architecture != service.architecture:
+            raise ComposeError(
+                f"services.{service.name}.platform: {service.architecture} is not supported: the "
+                f"node has {node.architecture}; choose nodes with `x-prism: {{node_selector: …}}`"
+            )
 
     async def run(self, service: Service, waits_for_quiet: bool) -> None:
         """Start the command of a service after its dependencies, and wait until it is healthy."""
@@ -275,7 +296,7 @@ class _Start:
             image = self._built.get(service.name, service.image)
             settings = await read_image(self._connection, image)
         argv = _command_of(service, settings)
-        self._exec_ids[service.name] = await self._start_command(service, sandbox, argv)
+        self._exec_ids[service.name] = await self._start_command(service, sandbox, argv, settings)
         self._started[service.name].set()
         conditions = {each.depends_on.get(service.name) for each in self._project.services}
         if "service_completed_successfully" in conditions and "service_healthy" not in conditions:
@@ -298,22 +319,36 @@ class _Start:
             await self._healthy[name].wait()
         elif condition == "service_completed_successfully":
             other = next(each for each in self._project.services if each.name == name)
+            if other.restart is not None and other.restart.is_always:
+                raise ComposeError(
+                    f"services.{name}.restart: it never ends, but {service.name} waits for that"
+                )
             await wait_until_completed(self.sandboxes[name], other, self._exec_ids[name])
 
-    async def _start_command(self, service: Service, sandbox: AsyncSandbox, argv: list[str]) -> str:
+    async def _start_command(
+        self, service: Service, sandbox: AsyncSandbox, argv: list[str], settings: dict[str, Any]
+    ) -> str:
         """Start the command of a service, and return its id."""
         if not argv:
             return ""
+        has_input = service.has_input or service.has_terminal
         request = pb.ExecStart(
             sandbox=sandbox.id,
             request_id=new_request_id(),
             argv=argv,
             cwd=service.working_dir,
             user=service.user,
-            detach=True,
+            # A detached command has no input. Other commands also outlast their stream.
+            detach=not has_input,
             # A sandbox needs no such command, so its loss with a node is no error.
             restarts=only_keeps_alive(argv),
+            stdin=has_input,
+            terminal=pb.WindowSize(rows=24, columns=80) if service.has_terminal else None,
+            omit_from_logs=not service.is_logged,
         )
+        if service.restart is not None:
+            request.listed_argv[:] = argv
+            request.argv[:] = with_restarts(argv, service.restart, settings.get("Env") or ())
         stream = ExecStream(self._connection, sandbox.id, request)
         await stream.open()
         stream.close()
