@@ -91,12 +91,13 @@ def history_records(control: ControlNode, names: Sequence[str] = _HISTORIES) -> 
             if error.retry is None:
                 raise
             return None
-        listed = {it.sandbox_name: it for it in page.histories}
-        if page.warning:
+        listed = {it.sandbox_name: it for it in page.histories if it.sandbox_name in names}
+        # Until its node is connected again, a history has a warning of its own, and no numbers.
+        if page.warning or any(it.warning and not it.last_step for it in listed.values()):
             return None
         return {name: _as_dict(listed[name]) | _as_dict(steps[name]) for name in names}
 
-    return wait_for("the histories are in the index", find)
+    return wait_for("the histories are in the index, and their node answers", find)
 
 
 def _as_dict(message: Message) -> dict[str, Any]:
