@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -424,7 +425,7 @@ def down(*, deletes_data: bool = False) -> None:
     # Sandboxes are last. That can take so long that a leader would declare their nodes lost.
     if agents:
         print(f"  {'deleting' if deletes_data else 'stopping'} the sandboxes")
-    problems += _for_each(agents, delete_sandboxes if deletes_data else stop_sandboxes)
+    problems += _for_each(agents, partial(end_sandboxes, deletes_data=deletes_data))
     try:
         change_node_group("stop" if deletes_data else "suspend")
     except ClusterError as error:
@@ -463,26 +464,16 @@ def _command(verb: str, *variables: str, **changed: str) -> str:
     return " ".join((*words, RUNNER, verb))
 
 
-def stop_sandboxes(name: str) -> None:
-    """Stop the sandboxes of a stopped agent, and keep their files.
+def end_sandboxes(name: str, *, deletes_data: bool) -> None:
+    """Stop or delete the sandboxes of a stopped agent, which outlive it.
 
     Raises:
-        ClusterError: Some sandboxes could not be stopped.
+        ClusterError: Some sandboxes remain.
     """
-    done = run("prism-agent", f"--data-dir={RUN / name}", "--stop", timeout_s=PURGE_TIMEOUT_S)
+    flag, result = ("--purge", "deleted") if deletes_data else ("--stop", "stopped")
+    done = run("prism-agent", f"--data-dir={RUN / name}", flag, timeout_s=PURGE_TIMEOUT_S)
     if done.returncode:
-        raise ClusterError(f"some sandboxes were not stopped: {done.stderr.strip()}")
-
-
-def delete_sandboxes(name: str) -> None:
-    """Delete the sandboxes of a stopped agent. Stopping an agent does not stop its sandboxes.
-
-    Raises:
-        ClusterError: Some sandboxes could not be deleted.
-    """
-    done = run("prism-agent", f"--data-dir={RUN / name}", "--purge", timeout_s=PURGE_TIMEOUT_S)
-    if done.returncode:
-        raise ClusterError(f"some sandboxes were not deleted: {done.stderr.strip()}")
+        raise ClusterError(f"some sandboxes were not {result}: {done.stderr.strip()}")
 
 
 def processes() -> list[dict[str, Any]]:

@@ -61,7 +61,7 @@ def test_only_a_finished_down_is_not_repeated(
     cluster.write_settings({"base": None})
     (tmp_path / "agent1.json").write_text('{"pid": 99999999, "start_time": null}')
     stop = Mock(side_effect=[cluster.ClusterError("busy"), None])
-    monkeypatch.setattr(cluster, "stop_sandboxes", stop)
+    monkeypatch.setattr(cluster, "end_sandboxes", stop)
     monkeypatch.setattr(cluster, "NODES", tmp_path / "nodes")
     with pytest.raises(cluster.ClusterError, match="busy"):
         cluster.down()
