@@ -45,10 +45,8 @@ REQUESTS_KEPT_MAX: Final = 4096
 #: After a restart of the agent, clients have this time to attach again. Until then execs do not
 #: overwrite output that was not read.
 ATTACH_GRACE_S: Final = 10.0
-#: If a client asks to skip unread output, an exec waits only this long for the client to read.
-UNREAD_GRACE_S: Final = 10.0
-#: The grace period if the client reports that nobody reads. It is not 0, because reading may be
-#: about to start.
+#: How long an exec waits for a client that reports that nobody reads. It is not 0, because reading
+#: may be about to start.
 NOT_READING_GRACE_S: Final = 0.5
 
 # ── supervisors ──

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from prism_client.aio.results import ExecTimeoutError as ExecTimeoutError
     from prism_client.aio.results import LeaseExpiredError as LeaseExpiredError
     from prism_client.aio.results import Output as Output
+    from prism_client.aio.results import OutputLostError as OutputLostError
     from prism_client.aio.results import OutputTooLargeError as OutputTooLargeError
     from prism_client.aio.results import Result as Result
     from prism_client.aio.results import Usage as Usage
@@ -104,7 +105,7 @@ _MODULES = {
     ),
     "prism_client.aio.results": (
         "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output "
-        "OutputTooLargeError Result Usage"
+        "OutputLostError OutputTooLargeError Result Usage"
     ),
     "prism_client.aio.grading": "Submission",
     "prism_client.aio.grading_links": "SubmissionError",

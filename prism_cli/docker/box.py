@@ -17,7 +17,7 @@ from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.downloads import download
-from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError, WrongStateError
@@ -129,8 +129,13 @@ class Box:
         start.request_id = new_request_id()
         start.wait_ready = True
         start.groups[:] = self._groups
+        has_terminal = start.HasField("terminal")
         stream = ExecStream(
-            self.connection, self.sandbox.id, start, may_lose_input=start.HasField("terminal")
+            self.connection,
+            self.sandbox.id,
+            start,
+            may_lose_input=has_terminal,
+            on_gap=OnGap.MARK if has_terminal else OnGap.MARK_AND_FAIL,
         )
         await stream.open()
         return stream

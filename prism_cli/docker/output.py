@@ -4,7 +4,7 @@ import asyncio
 import io
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -136,6 +136,9 @@ class Output:
     def __init__(self) -> None:
         self.log: deque[Piece] = deque()
         self._log_bytes = 0
+        #: The size of the output that has left the log, and the time of its last piece.
+        self._dropped_bytes = 0
+        self._dropped_ns = 0
         self._readers: set[Reader] = set()
 
     @property
@@ -149,9 +152,26 @@ class Output:
         self.log.append(piece)
         self._log_bytes += piece.memory_bytes
         while self._log_bytes > _LOG_BYTES_MAX:
-            self._log_bytes -= self.log.popleft().memory_bytes
+            oldest = self.log.popleft()
+            self._log_bytes -= oldest.memory_bytes
+            self._dropped_bytes += len(oldest.data)
+            self._dropped_ns = oldest.time_ns
         for reader in list(self._readers):
             await reader.put(piece)
+
+    def stored(self, streams: Collection[int], until_ns: int = 0) -> list[Piece]:
+        """Return the log, after a line that says so if its beginning was dropped.
+
+        Args:
+            streams: The streams that the reader wants. The line is in one of them.
+            until_ns: The time of the last output that the reader wants; 0 means no limit.
+        """
+        if not self._dropped_bytes:
+            return list(self.log)
+        line = f"[Prism: {self._dropped_bytes} bytes of older output are no longer stored]\n"
+        stream = STDERR if STDERR in streams else STDOUT
+        time_ns = min(self._dropped_ns, until_ns or self._dropped_ns)
+        return [Piece(stream, line.encode(), time_ns), *self.log]
 
     def disable_back_pressure(self) -> None:
         """Turn off back-pressure for all readers, because the command is being killed."""

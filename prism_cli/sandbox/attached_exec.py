@@ -20,7 +20,7 @@ from prism_cli.terminal.hints import with_shell
 from prism_cli.terminal.local import DetachKeys, LocalTerminal, ScreenModes, misses_input
 from prism_cli.terminal.output import write_all
 from prism_client.aio.results import Usage, exit_code_of
-from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.spec_texts import misses_network
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import current
@@ -106,6 +106,7 @@ class AttachedExec:
             start,
             exec_id=exec_id,
             may_lose_input=os.isatty(0),
+            on_gap=OnGap.MARK if start is None or terminal else OnGap.MARK_AND_FAIL,
             on_notice=self._print_notice,
         )
         #: The event loop, stored for the signal handlers. They must not call `current`, because it

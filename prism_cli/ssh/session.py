@@ -17,6 +17,7 @@ from prism_cli.ssh.sftp import SandboxFiles
 from prism_cli.terminal.errors import format_error, print_message, printable
 from prism_client.aio.connection import Connection, send_known_recoveries
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.results import OutputLostError
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import get_latest
@@ -223,11 +224,17 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     async def _send_output(self, process: AsyncExec) -> int:
         """Forward all output to the client, and return the exit status."""
         try:
-            async for part in process:
-                writer = self.stderr if part.stream == "stderr" else self.stdout
-                with contextlib.suppress(OSError, asyncssh.Error):  # the client has left
-                    writer.write(part.data)
-                    await writer.drain()
+            while process.exit_code is None:
+                try:
+                    async for part in process:
+                        writer = self.stderr if part.stream == "stderr" else self.stdout
+                        with contextlib.suppress(OSError, asyncssh.Error):  # the client has left
+                            writer.write(part.data)
+                            await writer.drain()
+                except OutputLostError as gap:
+                    if self._terminal is None:
+                        raise
+                    self._print_error(gap.message)  # a person keeps the shell
             result = await process.wait()
         except PrismError as error:
             self._print_error(format_error(error))

@@ -13,6 +13,7 @@ from prism_client.aio.copying import check_size
 from prism_client.aio.options import encode_text
 from prism_client.aio.results import (
     Output,
+    OutputLostError,
     OutputTooLargeError,
     Result,
     check_cluster_faults,
@@ -48,10 +49,10 @@ _Stream = Literal["stdout", "stderr"]
 class AsyncExec(HintsMixin):
     """A command that runs in a sandbox.
 
-    Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command keeps running, and the last 16 MiB are kept. During an iteration, the
-    command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
-    command again, and no output is missing.
+    Iterate over it to get its output as it arrives, or call `wait` for its end. During an
+    iteration, the command waits for a slow reader, as with a pipe. If nobody reads, the command
+    keeps running, and the last 16 MiB are kept: a later reader gets `OutputLostError` where output
+    is missing. If the connection breaks, the object attaches to the command again.
 
     `async with` kills the command at the end of the block, if it still runs. Otherwise the command
     runs until it ends, or until a disconnect if `on_disconnect` is "kill".
@@ -73,9 +74,10 @@ class AsyncExec(HintsMixin):
         #: Output that `lines` has received but not yielded, and the stream of its last piece.
         self._line = bytearray()
         self._line_stream: _Stream = "stdout"
-        #: Output that was received for the next reader, and whether its beginning was dropped.
-        self._unread: list[Output] = []
-        self._is_unread_truncated = False
+        #: Output and gaps that were received for the next reader.
+        self._unread: list[Output | OutputLostError] = []
+        #: Whether the next output follows a gap, and so may begin in the middle of a line.
+        self._is_after_gap = False
         #: The number of bytes at the start of `_line` that are known to have no line break.
         self._searched = 0
         #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
@@ -103,10 +105,15 @@ class AsyncExec(HintsMixin):
         return f"<{type(self).__name__} {self.id}>"
 
     async def __aiter__(self) -> AsyncIterator[Output]:
-        """Yield the output until the command ends. A later iteration continues where this stops."""
+        """Yield the output until the command ends. A later iteration continues where this stops.
+
+        Raises:
+            OutputLostError: Output is missing at this place.
+        """
         self._release_line_buffer()
         with self._reading():
             while (output := await self._receive()) is not None:
+                self._is_after_gap = False
                 yield output
         self._check_exit()
 
@@ -118,6 +125,8 @@ class AsyncExec(HintsMixin):
         """Yield the output line by line, without line endings.
 
         Raises:
+            OutputLostError: Output is missing at this place. The lines that the gap has cut are
+                left out, and another call continues with the next whole line.
             ClientError: A line has more than 64 MiB; the reason is LINE_TOO_LONG.
 
         Example:
@@ -131,16 +140,24 @@ class AsyncExec(HintsMixin):
                     line = self._line[:end]
                     del self._line[: end + 1]
                     self._searched = 0
-                    yield line.removesuffix(b"\r").decode(errors="replace")
+                    is_cut = self._is_after_gap
+                    self._is_after_gap = False
+                    if not is_cut:
+                        yield line.removesuffix(b"\r").decode(errors="replace")
                     continue
                 self._searched = len(self._line)
                 check_size("a line of output", self._searched, OUTPUT_LIMIT_BYTES, "LINE_TOO_LONG")
-                output = await self._receive()
+                try:
+                    output = await self._receive()
+                except OutputLostError:
+                    self._line.clear()
+                    self._searched = 0
+                    raise
                 if output is not None:
                     self._line += output.data
                     self._line_stream = output.stream
                     continue
-                if line := self._line:
+                if (line := self._line) and not self._is_after_gap:
                     self._line = bytearray()
                     yield line.decode(errors="replace")
                 self._check_exit()
@@ -166,17 +183,23 @@ class AsyncExec(HintsMixin):
             self._stream.set_reading(self._readers > 0)
 
     async def _receive(self) -> Output | None:
-        """Return the next part of the output; None after the end."""
+        """Return the next part of the output; None after the end. A gap is raised."""
         async with self._receiving:
-            return self._unread.pop(0) if self._unread else await self._receive_new()
+            received = self._unread.pop(0) if self._unread else await self._receive_new()
+        if isinstance(received, OutputLostError):
+            self._is_after_gap = True
+            raise received
+        return received
 
-    async def _receive_new(self) -> Output | None:
-        """Like `_receive`, but read from the stream. The caller holds the lock."""
+    async def _receive_new(self) -> Output | OutputLostError | None:
+        """Return the next output or gap of the stream. The caller holds the lock."""
         if self._exit is not None:
             return None
         self._check_connected()
         try:
             received = await self._stream.receive()
+        except OutputLostError as gap:
+            return gap
         except (SandboxGoneError, SandboxRestoredError):
             self._is_lost = True
             raise
@@ -206,10 +229,10 @@ class AsyncExec(HintsMixin):
                     if (output := await self._receive_new()) is None:
                         return
                     self._unread.append(output)
-                    size += len(output.data)
-                    while size > OUTPUT_LIMIT_BYTES and self._unread:
-                        size -= len(self._unread.pop(0).data)
-                        self._is_unread_truncated = True
+                    size += len(output.data) if isinstance(output, Output) else 0
+                    if size > OUTPUT_LIMIT_BYTES:
+                        self._unread = [OutputLostError(sum(map(_size_of, self._unread)))]
+                        size = 0
 
     async def wait(self, *, output_limit: int | None = None) -> Result:
         """Wait for the end of the command, and return how it ended.
@@ -219,10 +242,11 @@ class AsyncExec(HintsMixin):
 
         Args:
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
-                If there is more output, its beginning is dropped. Default: more than 64 MiB is an
-                error.
+                If there is more output, or a gap, its beginning is dropped. Default: a gap, or more
+                than 64 MiB, is an error.
 
         Raises:
+            OutputLostError: There is no `output_limit`, and the node has dropped unread output.
             OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
             DataUnavailableError: Files of the image could not be read while the command ran.
             LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
@@ -232,35 +256,52 @@ class AsyncExec(HintsMixin):
         """
         buffers: dict[_Stream, bytearray] = {"stdout": bytearray(), "stderr": bytearray()}
         limit = OUTPUT_LIMIT_BYTES if output_limit is None else output_limit
-        is_truncated = self._is_unread_truncated
+        gap: OutputLostError | None = None
+        #: The bytes before the buffers: those above the limit, and all up to the end of a gap.
+        dropped_bytes = 0
         self._release_line_buffer()
 
         def discard() -> None:
-            nonlocal is_truncated
-            is_truncated = False
+            nonlocal gap, dropped_bytes
+            gap = None
+            dropped_bytes = 0
             for each in buffers.values():
                 each.clear()
 
         try:
             with collecting(self, discard), self._reading():
-                while (output := await self._receive()) is not None:
+                while True:
+                    try:
+                        if (output := await self._receive()) is None:
+                            break
+                    except OutputLostError as error:
+                        gap = error
+                        dropped_bytes += gap.missed_bytes + sum(map(len, buffers.values()))
+                        buffers["stdout"].clear()
+                        buffers["stderr"].clear()
+                        continue
                     tail = buffers[output.stream]
                     tail += output.data
                     if len(tail) > limit:
+                        dropped_bytes += len(tail) - limit
                         del tail[: len(tail) - limit]
-                        is_truncated = True
         except BaseException:
             self._unread[:0] = (Output(name, bytes(data)) for name, data in buffers.items() if data)
-            self._is_unread_truncated = is_truncated
+            if dropped_bytes:
+                is_outage = gap is not None and gap.origin == "cluster"
+                self._unread.insert(0, OutputLostError(dropped_bytes, is_outage=is_outage))
             raise
         result = replace(
             result_of(self._exit or pb.ExecExit()),
             stdout_bytes=bytes(buffers["stdout"]),
             stderr_bytes=bytes(buffers["stderr"]),
-            is_truncated=is_truncated or self._stream.missed_bytes > 0,
+            is_truncated=dropped_bytes > 0,
         )
         check_cluster_faults(result, self._stream.timeout_s)
-        if is_truncated and output_limit is None:
+        if gap is not None and output_limit is None:
+            gap.result = result
+            raise gap
+        if dropped_bytes and output_limit is None:
             raise OutputTooLargeError(result, limit)
         return result
 
@@ -380,6 +421,10 @@ class AsyncExec(HintsMixin):
                 raise
         finally:
             self.disconnect()
+
+
+def _size_of(part: Output | OutputLostError) -> int:
+    return len(part.data) if isinstance(part, Output) else part.missed_bytes
 
 
 @contextmanager

@@ -118,7 +118,7 @@ class Result(HintsMixin):
             NOT_EXECUTABLE or DISCONNECTED. Otherwise empty. Only the `result` of an error can have
             a fault of the cluster: NODE_OVERLOADED, DATA_UNAVAILABLE or LEASE_EXPIRED.
         is_truncated: Whether the beginning of the output is missing, because there was more than
-            the limit.
+            the limit, or than the node keeps while nobody reads.
         step: The number of its step in the history of the sandbox; None if there is no history.
         usage: The resource usage of the sandbox while the command ran. None if the node has no
             cgroups, or if `prism-agent` was restarted or the sandbox was checkpointed during the
@@ -227,6 +227,30 @@ class OutputTooLargeError(ClientError):
             f"{limit // MIB} MiB; set output_limit, or read the output while the command runs"
         )
         self.result = result
+
+
+class OutputLostError(ClientError):
+    """A part of a command's output is no longer stored, because nobody has read it in time.
+
+    An iteration raises it at the place of the gap, and the next iteration continues after the gap.
+    The origin is "cluster" if a broken connection has kept the reader away, and otherwise "caller".
+
+    Attributes:
+        missed_bytes: The size of the gap.
+        result: From `wait` and `exec`: how the command ended, with the output after the last gap.
+            None in an iteration.
+    """
+
+    reason = "OUTPUT_LOST"
+
+    def __init__(self, missed_bytes: int, *, is_outage: bool = False) -> None:
+        why = "the connection was broken" if is_outage else "nobody was reading"
+        super().__init__(
+            f"{missed_bytes} bytes of output are no longer stored, because {why}",
+            metadata={"origin": "cluster", "retry": RECREATE} if is_outage else None,
+        )
+        self.missed_bytes = missed_bytes
+        self.result: Result | None = None
 
 
 class DataUnavailableError(ClientError):

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from prism_client import Sandbox
 from prism_client.aio.composing.health import read_image, wait_until_quiet
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.results import describe_failure
 from prism_client.errors import ClientError
 from prism_client.sync import event_loop
@@ -33,5 +34,5 @@ def start_entrypoint(sandbox: Sandbox, command: Sequence[str], cwd: str) -> None
     process.disconnect()
     event_loop.run(wait_until_quiet(inner._connection, inner, argv))
     if any(each.id == process.id and each.exit_code for each in sandbox.execs()):
-        why = describe_failure(sandbox.attach(process.id).wait())
+        why = describe_failure(sandbox.attach(process.id).wait(output_limit=OUTPUT_LIMIT_BYTES))
         raise ClientError(f"the ENTRYPOINT of the image failed: {why}", reason="COMMAND_FAILED")

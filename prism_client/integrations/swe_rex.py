@@ -45,6 +45,7 @@ from swerex.utils.wait import _wait_until_alive
 
 from prism_client import PrismError, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
 from prism_client.integrations.faults import FaultLatch
@@ -324,7 +325,7 @@ class PrismDeployment(AbstractDeployment):
         """Raise an error with the server's output if it has ended."""
         for process in self.sandbox.execs():
             if process.id == self._server_id and not process.is_running:
-                result = self.sandbox.attach(process.id).wait()
+                result = self.sandbox.attach(process.id).wait(output_limit=OUTPUT_LIMIT_BYTES)
                 raise RuntimeError(
                     f"the server of SWE-ReX has ended with status {result.exit_code}:\n"
                     f"{result.stdout}{result.stderr}"

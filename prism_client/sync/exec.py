@@ -17,10 +17,10 @@ from prism_client.sync.event_loop import iterate, run
 class Exec(HintsMixin):
     """A command that runs in a sandbox.
 
-    Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command keeps running, and the last 16 MiB are kept. During an iteration, the
-    command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
-    command again, and no output is missing.
+    Iterate over it to get its output as it arrives, or call `wait` for its end. During an
+    iteration, the command waits for a slow reader, as with a pipe. If nobody reads, the command
+    keeps running, and the last 16 MiB are kept: a later reader gets `OutputLostError` where output
+    is missing. If the connection breaks, the object attaches to the command again.
 
     `with` kills the command at the end of the block, if it still runs. Otherwise the command
     runs until it ends, or until a disconnect if `on_disconnect` is "kill".
@@ -51,13 +51,19 @@ class Exec(HintsMixin):
         return self._async.exit_code
 
     def __iter__(self) -> Iterator[Output]:
-        """Yield the output until the command ends. A later iteration continues where this stops."""
+        """Yield the output until the command ends. A later iteration continues where this stops.
+
+        Raises:
+            OutputLostError: Output is missing at this place.
+        """
         return iterate(self._async)
 
     def lines(self) -> Iterator[str]:
         """Yield the output line by line, without line endings.
 
         Raises:
+            OutputLostError: Output is missing at this place. The lines that the gap has cut are
+                left out, and another call continues with the next whole line.
             ClientError: A line has more than 64 MiB; the reason is LINE_TOO_LONG.
 
         Example:
@@ -75,10 +81,11 @@ class Exec(HintsMixin):
 
         Args:
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
-                If there is more output, its beginning is dropped. Default: more than 64 MiB is an
-                error.
+                If there is more output, or a gap, its beginning is dropped. Default: a gap, or more
+                than 64 MiB, is an error.
 
         Raises:
+            OutputLostError: There is no `output_limit`, and the node has dropped unread output.
             OutputTooLargeError: There is no `output_limit`, and the output has more than 64 MiB.
             DataUnavailableError: Files of the image could not be read while the command ran.
             LeaseExpiredError: The command has failed after an outage of the cluster had held it up.

@@ -249,8 +249,8 @@ class Sandbox(HintsMixin):
             cpu_time: As for `exec`.
             on_disconnect: What happens to the command if this program ends or loses the connection
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
-                keeps running if this program stops reading its output. Then only the last 16 MiB
-                are kept.
+                keeps running while nobody reads its output, of which the last 16 MiB are kept. With
+                "kill", it waits when that much is unread.
             listed_argv: Internal. The command line to show in command lists and in the history, if
                 `command` is a wrapper script.
             helper: Internal. Command lists, logs and the history leave the command out.
@@ -288,8 +288,8 @@ class Sandbox(HintsMixin):
 
         Args:
             exec_id: Its id. The image's own command has the id "main".
-            after: Skip this number of bytes of its output. 0 begins with the oldest output that is
-                still stored: at least the last 16 MiB.
+            after: Skip this number of bytes of its output. If the output after them is no longer
+                stored, the reader first gets `OutputLostError`.
         """
         return Exec(run(self._async.attach(exec_id, after=after)))
 

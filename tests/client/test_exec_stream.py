@@ -127,7 +127,7 @@ async def test_a_reader_that_stops_early_leaves_the_other_output(reader: str) ->
     received = asyncio.Queue[object]()
     received.put_nowait(Mock(stream=pb.OUTPUT_STREAM_STDERR, data=b"a\nb\n"))
     send_input = AsyncMock(side_effect=ClientError("broken"))
-    stream = Mock(receive=received.get, send_input=send_input, missed_bytes=0)
+    stream = Mock(receive=received.get, send_input=send_input)
     process = AsyncExec(_idle(), "web", stream)
     if reader == "lines":
         assert await anext(process.lines()) == "a"
@@ -156,7 +156,7 @@ async def test_the_end_of_a_block_leaves_the_unread_output() -> None:
     for data in (b"a\nb", b"c\n", b"d\n"):
         received.put_nowait(pb.ExecOutput(data=data))
     received.put_nowait(pb.ExecExit(signal=9))
-    stream = Mock(receive=received.get, missed_bytes=0, exec_id="ex-1")
+    stream = Mock(receive=received.get, exec_id="ex-1")
     async with AsyncExec(_idle(), "web", stream) as process:
         assert await anext(process.lines()) == "a"
     assert process.exit_code == 137

@@ -8,6 +8,7 @@ import pytest
 from prism_client import (
     AlreadyExistsError,
     AsyncPrism,
+    OutputLostError,
     PrismError,
     QuotaExceededError,
     SandboxGoneError,
@@ -51,8 +52,10 @@ async def test_command_goes_on_if_nobody_reads_its_output(
         if reads_first_line:
             async for _ in process.lines():
                 break
-        await sandbox.exec("until [ -e /done ]; do sleep 0.05; done", timeout=8)  # not after 10 s
-        assert (await process.wait()).is_truncated
+        await sandbox.exec("until [ -e /done ]; do sleep 0.05; done", timeout=60)
+        with pytest.raises(OutputLostError):
+            await process.wait()
+        assert process.exit_code == 0
 
 
 async def test_command_waits_for_a_slow_reader(prism: AsyncPrism) -> None:
@@ -63,6 +66,32 @@ async def test_command_waits_for_a_slow_reader(prism: AsyncPrism) -> None:
                 await asyncio.sleep(1.5)  # a slow reader
             size += len(output.data)
         assert size == 80 * MIB
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_reader_that_leaves_releases_the_command(
+    prism: AsyncPrism, is_cancelled: bool
+) -> None:
+    async with prism.create() as sandbox:
+        process = await sandbox.start_exec(f"head -c {80 * MIB} /dev/zero; touch /done")
+        has_read = asyncio.Event()
+        leaves = asyncio.Event()
+
+        async def read() -> None:
+            async for _ in process:
+                has_read.set()
+                await leaves.wait()
+                return
+
+        async with asyncio.TaskGroup() as group:
+            reading = group.create_task(read())
+            await has_read.wait()
+            if is_cancelled:
+                reading.cancel()
+            else:
+                leaves.set()
+        await sandbox.exec("until [ -e /done ]; do sleep 0.05; done", timeout=60)
+        assert (await process.wait(output_limit=0)).exit_code == 0
 
 
 async def test_user_id_above_the_limit_is_named(prism: AsyncPrism) -> None:

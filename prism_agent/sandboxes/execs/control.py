@@ -5,7 +5,7 @@ no client misses output. An exec without clients never waits: new output overwri
 output. If its request has set `kill_on_disconnect`, an exec without clients is killed.
 
 A client that lost its connection has a grace period to attach again before either happens. With
-`skip_unread_output`, the exec also continues when its client has stopped reading.
+`skip_unread_output`, the exec also continues while its client reports that nobody reads.
 
 Background processes of an exec that has ended wait in the same way, until its own output was read.
 """
@@ -171,23 +171,20 @@ class ExecControl(NextChange):
         window = slowest + exec_.ring_bytes
         if slowest == _IGNORED_OFFSET:
             self._set_window(exec_, protocol.OVERWRITE)
-        # To save messages, send the window only when it has advanced by a quarter of the ring.
-        elif exec_.window < 0 or window - exec_.window >= exec_.ring_bytes // 4:
+        # A new client can move the window back. To save messages, an advance is sent only when it
+        # has reached a quarter of the ring.
+        elif exec_.window < 0 or not 0 <= window - exec_.window < exec_.ring_bytes // 4:
             self._set_window(exec_, window)
 
     @contextlib.contextmanager
     def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
-        """Stop waiting for a client if it takes too long to accept the output sent in the block.
-
-        The timeout is shorter while `is_reading` returns False.
-        """
+        """Stop waiting for a client that neither reads nor accepts the output sent in the block."""
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + limits.UNREAD_GRACE_S
         timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
-            if is_reading() and loop.time() < end_s:
+            if is_reading():
                 timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
             else:
                 self._ignore_reader(exec_, token)
@@ -255,6 +252,8 @@ class ExecControl(NextChange):
         exec_.overwrite_timer = None
         if self.since_outage_s() < limits.ATTACH_GRACE_S:
             self._start_timers(exec_)
+        elif exec_.kill_timer is not None and exec_.running:
+            self._start_timers(exec_)  # its client may return until the kill, and wants all output
         elif exec_.may_wait_for_clients:
             self._set_window(exec_, protocol.OVERWRITE)
 

@@ -132,9 +132,8 @@ async def follow(
         exec_: The exec to follow.
         after_sequence: Skip output up to this sequence number.
         check: Called after each change of the exec. An exception that it raises ends the stream.
-        is_reading: Returns whether the client reads. If it takes no response for some time, the
-            exec continues, and the client misses output; see `ExecManager.sending`. None: the exec
-            always waits.
+        is_reading: Returns whether the client reads. While it does not, the exec continues, and the
+            client can miss output; see `ExecManager.sending`. None: the exec always waits.
 
     Raises:
         DiskFullError: The exec's output waits for disk space. Nothing of it is lost.

@@ -112,7 +112,7 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
                     await send(to_lines([piece]))
 
     with container.output.reading(is_log=True) as reader:
-        pieces = list(container.output.log)
+        pieces = container.output.stored(streams, until_ns)
         follows = call.flag("follow") and container.status in ("running", "paused")
         if not follows:
             reader.end()
@@ -134,7 +134,7 @@ async def attach(engine: Engine, call: Call, name: str) -> None:
     has_terminal = container.settings.config["Tty"]
     keys = _parse_keys(call.text("detachKeys"))
     with container.output.reading() as reader:
-        past = list(container.output.log) if call.flag("logs") else []
+        past = container.output.stored(streams) if call.flag("logs") else []
         if not call.flag("stream"):
             reader.end()
         await call.hijack(content_type(has_terminal=has_terminal))

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, Final
 
 import grpc
@@ -13,7 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection, is_background
 from prism_client.aio.links import Link
-from prism_client.aio.results import check_exit
+from prism_client.aio.results import OutputLostError, check_exit, exit_code_of
 from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest, wait_for_steps
 from prism_client.aio.watching import (
     READY,
@@ -47,6 +48,17 @@ _LAST_CHECK_S: Final = 10.0
 _STABLE_S: Final = 5.0
 
 
+class OnGap(Enum):
+    """How a stream tells its reader that the node has dropped output."""
+
+    #: `receive` raises `OutputLostError` at the gap. The next call continues after it.
+    RAISE = auto()
+    #: A line on standard error marks the gap. For a person, who wants to see what follows.
+    MARK = auto()
+    #: The same, but `OutputLostError` replaces the exit, so that the run does not look complete.
+    MARK_AND_FAIL = auto()
+
+
 class ExecStream:
     """Sends the input of a command, and receives its output and its end.
 
@@ -61,11 +73,12 @@ class ExecStream:
         start: The command to run. If None, the stream attaches to `exec_id`.
         exec_id: The command to attach to.
         after_sequence: Skip this number of bytes of output.
-        skips_unread: Whether the command keeps running if this client stops reading for 10 s.
+        skips_unread: Whether the command keeps running while nobody reads; see `set_reading`.
         is_reading: Whether somebody reads the output from the start; see `set_reading`.
         may_lose_input: Applies if the connection breaks while input is sent, and the node does not
             know how much has arrived. True: continue with a notice, because a person at a terminal
             sees what is missing. False: raise an error.
+        on_gap: What happens at a gap in the output.
         checks_exit: False if the caller raises the faults in an exit itself, with the output.
         only_receives: The caller sends no input and no signals, and `skips_unread` is False.
         on_notice: Called with messages for the user, for example when the connection stays broken.
@@ -73,7 +86,6 @@ class ExecStream:
     Attributes:
         exec_id: The command's id; empty until it has started.
         pid: Id of its first process in the sandbox; 0 until it has started.
-        missed_bytes: Output that the node dropped before this client could read it.
         is_connected: Whether input and signals reach the command now.
         discard_output: Set it while no output has been shown to anybody. It is called if the
             command runs again, and the output then begins anew.
@@ -90,13 +102,13 @@ class ExecStream:
         skips_unread: bool = False,
         is_reading: bool = True,
         may_lose_input: bool = False,
+        on_gap: OnGap = OnGap.RAISE,
         checks_exit: bool = True,
         only_receives: bool = False,
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.exec_id = exec_id
         self.pid = 0
-        self.missed_bytes = 0
         self.is_connected = False
         self.discard_output: Callable[[], None] | None = None
         #: Describes the output so far, for a recovery. `run` is 0 unless the sandbox is restorable.
@@ -118,6 +130,13 @@ class ExecStream:
         #: Number of bytes of output that were received.
         self._sequence = after_sequence
         self._may_lose_input = may_lose_input
+        self._on_gap = on_gap
+        #: The output that has revealed a gap, until `receive` returns it.
+        self._after_gap: pb.ExecOutput | None = None
+        #: The gap that replaces the exit, with `OnGap.MARK_AND_FAIL`.
+        self._marked_gap: OutputLostError | None = None
+        #: Whether the connection has broken since the reading began.
+        self._had_outage = False
         self._checks_exit = checks_exit
         self._only_receives = only_receives
         self._on_notice = on_notice
@@ -185,16 +204,36 @@ class ExecStream:
         Raises:
             RemoteError: The sandbox is gone.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
+            OutputLostError: The node has dropped output; see `OnGap`.
             PrismError: The cluster has spoiled the command; see `check_cluster_faults`.
         """
-        received = await self._receive()
+        try:
+            received = await self._receive()
+        except OutputLostError as gap:
+            if self._on_gap is OnGap.RAISE:
+                raise
+            return self._mark(gap)
         if self._checks_exit and isinstance(received, pb.ExecExit):
             check_exit(received, self.timeout_s)
+            if (marked := self._marked_gap) is not None:
+                marked.message += f"; the command ended with status {exit_code_of(received)}"
+                raise marked
         return received
+
+    def _mark(self, gap: OutputLostError) -> pb.ExecOutput:
+        """Return the line that stands for a gap."""
+        if self._on_gap is OnGap.MARK_AND_FAIL:
+            self._marked_gap = gap
+        end = "\r\n" if self._may_lose_input else "\n"  # a raw terminal needs a carriage return
+        line = f"{end}[Prism: {gap.message}]{end}"
+        return pb.ExecOutput(stream=pb.OUTPUT_STREAM_STDERR, data=line.encode())
 
     async def _receive(self) -> pb.ExecOutput | pb.ExecExit:
         if self._inlined:
             return self._inlined.pop()
+        if (output := self._after_gap) is not None:
+            self._after_gap = None
+            return output
         while True:
             call = self._opened()
             try:
@@ -220,12 +259,17 @@ class ExecStream:
                     raise ClientError(text, reason="CONNECTION_LOST")
                 return response.exit  # type: ignore[no-any-return]
             if kind == "output":
+                missed_bytes = response.output.sequence - len(response.output.data) - self._sequence
                 output = self._drop_duplicate_output(response.output)
-                if output is not None:
-                    if self._run:
-                        self._received.run = self._run
-                        add_output(self._received, output.stream, output.data)
+                if output is None:
+                    continue
+                if self._run:
+                    self._received.run = self._run
+                    add_output(self._received, output.stream, output.data)
+                if missed_bytes <= 0:
                     return output
+                self._after_gap = output if output.data else None
+                raise OutputLostError(missed_bytes, is_outage=self._had_outage)
 
     async def send_input(self, data: bytes) -> None:
         """Send data to the command's standard input.
@@ -269,6 +313,7 @@ class ExecStream:
         """
         if self._skips_unread and is_reading != self._is_reading:
             self._is_reading = is_reading
+            self._had_outage = False
             if self.is_connected and (self._reading_update is None or self._reading_update.done()):
                 self._reading_update = asyncio.get_running_loop().create_task(
                     self._send_reading_state()
@@ -386,7 +431,7 @@ class ExecStream:
         if self._received.can_discard and self._received.run != started.run:
             self._received.Clear()
             self._sequence = 0
-            self.missed_bytes = 0
+            self._after_gap = None
             if self.discard_output is not None:
                 self.discard_output()
         # The node may still be comparing, so the run changes only with the next output.
@@ -501,10 +546,6 @@ class ExecStream:
         if output.sequence <= self._sequence:
             return None
         begin = output.sequence - len(output.data)
-        if begin > self._sequence:
-            missed = begin - self._sequence
-            self.missed_bytes += missed
-            self._on_notice(f"{missed} bytes of older output are no longer stored")
         duplicate_bytes = max(0, self._sequence - begin)
         self._sequence = output.sequence
         return (
@@ -528,6 +569,7 @@ class ExecStream:
                     self._reconnection.reset()  # a later outage gets its own timeout
                 self.is_connected = False
                 if needs_backoff:
+                    self._had_outage = True
                     await self._wait_to_resume(error)
                 needs_backoff = True
                 try:

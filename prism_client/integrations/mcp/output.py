@@ -2,12 +2,13 @@
 
 import codecs
 import re
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
-from prism_client import AsyncExec, Usage
+from prism_client import AsyncExec, OutputLostError, Usage
 from prism_client.aio.exec import collecting
 
 #: Bytes of output in one response: about 5,000 tokens.
@@ -68,9 +69,13 @@ async def read_page(process: AsyncExec, start: int, seconds: float) -> Page:
     """
     page = Page(start=start)
     with anyio.move_on_after(max(seconds, _WAIT_S_MIN)):
-        async for output in process:
-            page.missed = process._stream.missed_bytes
-            page.beginning += output.data
+        async for part in _read(process):
+            if isinstance(part, OutputLostError):
+                if page.beginning:
+                    return page  # the next page begins with the gap
+                page.missed += part.missed_bytes
+                continue
+            page.beginning += part
             if len(page.beginning) >= PAGE_BYTES:
                 page.beginning = page.beginning[:PAGE_BYTES]
                 break
@@ -79,6 +84,16 @@ async def read_page(process: AsyncExec, start: int, seconds: float) -> Page:
             return page
     page.beginning = _whole_characters(page.beginning)
     return page
+
+
+async def _read(process: AsyncExec) -> AsyncIterator[bytes | OutputLostError]:
+    """Yield the output of a command and its gaps, in order."""
+    while process.exit_code is None:
+        try:
+            async for output in process:
+                yield output.data
+        except OutputLostError as gap:
+            yield gap
 
 
 async def read_summary(process: AsyncExec, seconds: float) -> Page:
@@ -90,8 +105,14 @@ async def read_summary(process: AsyncExec, seconds: float) -> Page:
         page = Page()
 
     with anyio.move_on_after(seconds), collecting(process, discard):
-        async for output in process:
-            _add(page, output.data)
+        async for part in _read(process):
+            if not isinstance(part, OutputLostError):
+                _add(page, part)
+            elif page.beginning:
+                page.omitted += len(page.end) + part.missed_bytes
+                page.end = b""
+            else:
+                page.missed += part.missed_bytes
         await _finish(process, page)
     if page.omitted:
         _widen_gap(page)
@@ -114,7 +135,7 @@ def _widen_gap(page: Page) -> None:
 
 def _add(page: Page, data: bytes) -> None:
     free_bytes = _BEGINNING_BYTES - len(page.beginning)
-    if free_bytes > 0 and not page.end:
+    if free_bytes > 0 and not (page.end or page.omitted):
         page.beginning += data[:free_bytes]
         data = data[free_bytes:]
     page.end += data

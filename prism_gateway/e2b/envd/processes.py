@@ -1,13 +1,15 @@
 """Commands: start, connect, input, signals. E2B names a running command by its pid."""
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 from google.protobuf.empty_pb2 import Empty
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.options import new_request_id
-from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.errors import (
     DeadlineError,
@@ -23,6 +25,9 @@ from prism_gateway.e2b.fields import get_flag, get_list, get_number, get_object,
 
 _Message = Mapping[str, Any]
 _SIGNALS: Final = {"SIGNAL_SIGTERM": 15, "SIGNAL_SIGKILL": 9, 15: 15, 9: 9}
+#: How long a command waits for a client that accepts no output. E2B's clients keep the stream of a
+#: background command open without reading it, and no request tells them from a slow reader.
+_UNREAD_S: Final = 60.0
 #: By sandbox and exec id: the pid that the client of a running `start` has got. If the command runs
 #: again on another node, it has another pid there, but that client still names it by this one.
 _first_pids: Final[dict[tuple[str, str], int]] = {}
@@ -48,7 +53,12 @@ async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]
     if call.timeout_s is not None:
         command.timeout.FromNanoseconds(int(call.timeout_s * 1e9))
     stream = ExecStream(
-        call.connection, call.sandbox, command, skips_unread=True, may_lose_input=True
+        call.connection,
+        call.sandbox,
+        command,
+        skips_unread=True,
+        may_lose_input=True,
+        on_gap=OnGap.RAISE if size is None else OnGap.MARK,
     )
     async for message in _follow(call, stream, has_terminal=size is not None):
         yield message
@@ -63,6 +73,8 @@ async def connect(call: SandboxCall, request: _Message) -> AsyncIterator[_Messag
         exec_id=found.exec_id,
         after_sequence=found.sequence,
         skips_unread=True,
+        may_lose_input=True,
+        on_gap=OnGap.MARK if found.has_terminal else OnGap.RAISE,
     )
     async for message in _follow(call, stream, has_terminal=found.has_terminal):
         yield message
@@ -79,7 +91,8 @@ async def _follow(
         yield {"event": {"start": {"pid": _first_pids.get(key, stream.pid)}}}
         async for received in with_keepalive(stream.receive):
             if received is None:
-                yield {"event": {"keepalive": {}}}
+                with _sending(stream):
+                    yield {"event": {"keepalive": {}}}
                 continue
             (part,) = received
             if isinstance(part, pb.ExecExit):
@@ -87,11 +100,23 @@ async def _follow(
                 return
             name = "stderr" if part.stream == pb.OUTPUT_STREAM_STDERR else "stdout"
             name = "pty" if has_terminal else name
-            yield {"event": {"data": {name: to_base64(part.data)}}}
+            with _sending(stream):
+                yield {"event": {"data": {name: to_base64(part.data)}}}
     finally:
         if stream.has_started_command:
             del _first_pids[key]
         stream.close()
+
+
+@contextmanager
+def _sending(stream: ExecStream) -> Iterator[None]:
+    """Let the command go on if the client takes too long to accept the message of the block."""
+    timer = asyncio.get_running_loop().call_later(_UNREAD_S, stream.set_reading, False)
+    try:
+        yield
+    finally:
+        timer.cancel()
+    stream.set_reading(True)
 
 
 def _describe_end(ended: pb.ExecExit) -> dict[str, Any]:

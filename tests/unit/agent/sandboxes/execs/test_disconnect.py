@@ -93,14 +93,36 @@ async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_conn
 async def test_client_that_stops_reading_does_not_hold_up_the_exec_if_it_wants_that(
     supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "UNREAD_GRACE_S", GRACE_S)
+    monkeypatch.setattr(limits, "NOT_READING_GRACE_S", 0)
     exec_ = await execs.start(KEEP)
     number = exec_.record.number
     execs.set_reader_offset(exec_, "client", 0)
-    with execs.sending(exec_, "client", lambda: True):
+    reports = [False, *[True] * 100]
+    with execs.sending(exec_, "client", reports.pop):
         await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
+    assert not reports, "the exec has not waited for a client that reads"
     execs.set_reader_offset(exec_, "client", 7)  # it reads again
     await supervisor.until(lambda: supervisor.windows.get(number) == 7 + exec_.ring_bytes)
+
+
+async def test_exec_waits_for_a_second_client_that_is_behind_the_first(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    exec_ = await execs.start(KEEP)
+    execs.set_reader_offset(exec_, "first", exec_.ring_bytes)
+    execs.set_reader_offset(exec_, "second", 7)
+    number = exec_.record.number
+    await supervisor.until(lambda: supervisor.windows.get(number) == 7 + exec_.ring_bytes)
+
+
+async def test_exec_keeps_its_output_for_as_long_as_its_client_may_return(
+    execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ATTACH_GRACE_S", GRACE_S / 10)
+    windows_at_kill: asyncio.Queue[int] = asyncio.Queue()
+    monkeypatch.setattr(execs, "signal", lambda it, _: windows_at_kill.put_nowait(it.window))
+    exec_ = await execs.start(KILL)
+    assert await asyncio.wait_for(windows_at_kill.get(), 30) == exec_.ring_bytes
 
 
 async def test_quiet_exec_survives_a_pause_before_its_first_report(
