@@ -3,13 +3,14 @@
 import asyncio
 import os
 import posixpath
+import secrets
 import tarfile
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -30,6 +31,9 @@ _USER_ID_MAX: Final = 65_534
 #: keeps them in memory.
 _PATHS_LENGTH_MAX: Final = 128 * FILES_MAX
 _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use a volume"
+#: The copy of a file that both sides have changed has at most this much of the file's name. With
+#: its suffix, it stays within the 255 bytes of a name.
+_CONFLICT_NAME_MAX: Final = 50
 
 #: Error messages by path.
 _Problems = dict[str, str]
@@ -69,6 +73,9 @@ class Bind:
         #: The local and the remote file tree after the last copy.
         self._local_state: Tree = {}
         self._remote_state: Tree = {}
+        #: The conflicts that no caller has taken yet, and the size of the copies of all conflicts.
+        self._conflicts: _Problems = {}
+        self._conflict_bytes = 0
 
     async def resolve_target(self, resolve: Callable[[str], Awaitable[str]]) -> None:
         """If the image has a symbolic link at the target of a directory, use where it leads."""
@@ -79,6 +86,12 @@ class Bind:
         """Reset the sync state for a new disk, whose missing files must not count as deleted."""
         self._local_state = {}
         self._remote_state = {}
+
+    def take_conflict(self) -> str | None:
+        """Return a message about the files that both sides have changed since the last call."""
+        conflicts = self._conflicts
+        self._conflicts = {}
+        return f"the mount {self._target}: {_describe(conflicts)}" if conflicts else None
 
     def _is_hidden(self, path: str) -> bool:
         if path in self._case_variants:
@@ -105,6 +118,8 @@ class Bind:
             return
         if not self._local_state:
             await self._call("MakeDirectory", path=posixpath.dirname(self._target), parents=True)
+        else:
+            changed = await self._keep_remote_changes(local, removed, changed)
         problems = await _for_each(_outermost(removed), self._remove_remote)
         new_paths = {
             it
@@ -129,6 +144,60 @@ class Bind:
                 if self._has_changed_since_upload(path):
                     self._remote_state[path] = local[path]  # so that `pull` sees a difference
         _raise_first(problems)
+
+    async def _keep_remote_changes(
+        self, local: Tree, removed: set[str], changed: list[str]
+    ) -> list[str]:
+        """Save the sandbox's changes that a push would destroy. Return the paths to push.
+
+        Raises:
+            ClientError: A change cannot be saved, so nothing may be pushed.
+        """
+        remote, unread = await self._scan_remote()
+        written = {
+            path
+            for path, each in remote.items()
+            if each.kind == FILE and _was_written(self._remote_state.get(path), each)
+        }
+        # A new mode or owner on this machine must not undo a write in the sandbox.
+        changed = [
+            it
+            for it in changed
+            if it not in written or _was_written(self._local_state.get(it), local[it])
+        ]
+        # A file can replace a directory that only the sandbox has.
+        replaced = removed | {it for it in changed if local[it].kind != DIRECTORY}
+        pushed = {*removed, *changed}
+        _raise_first({it: why for it, why in unread.items() if it in replaced})
+
+        async def keep(path: str) -> None:
+            async with self._read_remote(path, remote[path]) as copy:
+                await run_in_thread(self._keep_conflict, path, remote[path], copy)
+
+        lost = [it for it in written if it in pushed or _is_below(it, replaced)]
+        _raise_first(await _for_each(lost, keep, 1))
+        return changed
+
+    def _keep_conflict(self, path: str, entry: Entry, content: IO[bytes]) -> None:
+        """Save the sandbox's version of a file beside the local one, if they differ. Blocks."""
+        if not self._local.has_content(path, content):
+            if self._conflict_bytes + entry.size_bytes > self._bytes_max:
+                raise ClientError("both sides have changed it, and its copies would be too large")
+            self._conflict_bytes += entry.size_bytes
+            # The copy of a mounted file is the only file that is written outside of the source.
+            tree = self._local if path else LocalTree(posixpath.dirname(self._local.source))
+            directory, name = posixpath.split(path or posixpath.basename(self._local.source))
+            while directory and (tree.find(directory) or entry).kind != DIRECTORY:
+                directory = posixpath.dirname(directory)
+            name = f"{name[:_CONFLICT_NAME_MAX]}.conflict-{secrets.token_hex(4)}"
+            copy = posixpath.join(directory, name)
+            content.seek(0)
+            tree.put(copy, entry, content)
+            self._conflicts[path] = (
+                "both sides have changed it; the container's version is in "
+                + posixpath.join(tree.source, copy)
+            )
+        self._remote_state[path] = entry
 
     def _has_changed_since_upload(self, path: str) -> bool:
         """Return whether the container wrote to a file between its upload and the next scan."""
@@ -275,33 +344,46 @@ class Bind:
 
         await run_in_thread(remove)
 
+    @asynccontextmanager
+    async def _read_remote(self, path: str, entry: Entry) -> AsyncIterator[IO[bytes]]:
+        """Yield a temporary file with the content of a file of the sandbox."""
+        if entry.size_bytes > 2 * self._bytes_max:  # it has holes
+            raise ClientError("the files would be larger than the disk of the sandbox")
+        request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote_path(path))
+        parts = download(
+            self._connection,
+            lambda stubs: stubs.sandboxes.ReadFile,
+            request,
+            idle_timeout_s=self._connection.sandbox_timeout_s,
+        )
+        with tempfile.TemporaryFile() as copy:
+            async for part in parts:
+                # If the file has grown since the scan, the next pull copies it again.
+                copy.write(part.data[: entry.size_bytes - copy.tell()])
+                if copy.tell() == entry.size_bytes:
+                    await parts.aclose()
+            copy.seek(0)
+            yield copy
+
+    def _is_written_here(self, path: str, current: Entry | None) -> bool:
+        """Return whether a local file has new content that the sandbox has not received."""
+        is_file = current is not None and current.kind == FILE
+        return is_file and _was_written(self._local_state.get(path), current)
+
     async def _download(self, path: str, entry: Entry) -> None:
         if entry.kind != FILE:
+            if self._is_written_here(path, self._local.find(path)):
+                raise ClientError("both sides have changed it, and only this machine has a file")
             await run_in_thread(self._local.put, path, entry)
         else:
-            request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote_path(path))
-            parts = download(
-                self._connection,
-                lambda stubs: stubs.sandboxes.ReadFile,
-                request,
-                idle_timeout_s=self._connection.sandbox_timeout_s,
-            )
-            with tempfile.TemporaryFile() as copy:
-                async for part in parts:
-                    # If the file has grown since the scan, the next pull copies it again.
-                    copy.write(part.data[: entry.size_bytes - copy.tell()])
-                    if copy.tell() == entry.size_bytes:
-                        await parts.aclose()
+            async with self._read_remote(path, entry) as copy:
                 current = self._local.find(path)
-                # Both sides have changed the file, perhaps only by a chown. The later write wins.
-                if (
-                    current
-                    and current != self._local_state.get(path)
-                    and current.modify_ns > entry.modify_ns
-                ):
+                if self._is_written_here(path, current):
+                    # A chown in the sandbox is no conflict.
+                    if _was_written(self._remote_state.get(path), entry):
+                        await run_in_thread(self._keep_conflict, path, entry, copy)
                     self._remote_state[path] = entry
                     return
-                copy.seek(0)
                 try:
                     await run_in_thread(self._local.put, path, entry, copy)
                 except OSError:
@@ -320,12 +402,26 @@ def _set(tree: Tree, path: str, entry: Entry | None) -> None:
         tree[path] = entry
 
 
+def _was_written(old: Entry | None, new: Entry | None) -> bool:
+    """Return whether a file has other content, and not only another mode or owner."""
+    if old is None or new is None:
+        return True
+    return (
+        old.kind != new.kind or old.size_bytes != new.size_bytes or old.modify_ns != new.modify_ns
+    )
+
+
+def _describe(problems: _Problems) -> str:
+    path, why = next(iter(problems.items()))
+    more = f", and {len(problems) - 1} more" if len(problems) > 1 else ""
+    # The name is untrusted and is printed to the user's terminal, so escape it.
+    text = f"{path or '.'}: {why}{more}"
+    return "".join(it if it.isprintable() else ascii(it)[1:-1] for it in text)
+
+
 def _raise_first(problems: _Problems) -> None:
-    for path, why in problems.items():
-        more = f", and {len(problems) - 1} more" if len(problems) > 1 else ""
-        # The name is untrusted and is printed to the user's terminal, so escape it.
-        text = f"{path or '.'}: {why}{more}"
-        raise ClientError("".join(it if it.isprintable() else ascii(it)[1:-1] for it in text))
+    if problems:
+        raise ClientError(_describe(problems))
 
 
 def _keeps_owners() -> bool:

@@ -16,6 +16,7 @@ from typing import IO, Final, NamedTuple
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.errors import ClientError
+from prism_contract.limits import MIB
 from prism_formats.archive import links
 from prism_formats.archive.local import pack
 from prism_formats.archive.parts import Part
@@ -129,6 +130,16 @@ class LocalTree:
             if len(tree) > FILES_MAX:
                 raise ClientError(f"{self.source} has more than {FILES_MAX:,} files; use a volume")
         return tree
+
+    def has_content(self, path: str, content: IO[bytes]) -> bool:
+        """Return whether a path is a regular file with the rest of `content`."""
+        if (entry := self.find(path)) is None or entry.kind != FILE:
+            return False
+        with self._opened(path) as descriptor, open(descriptor, "rb", closefd=False) as file:
+            while data := content.read(MIB):
+                if file.read(len(data)) != data:
+                    return False
+            return not file.read(1)
 
     def pack(self, path: str, name: str) -> Generator[Part, None, None]:
         """Yield an archive that contains the file or directory `path` under the name `name`."""

@@ -36,6 +36,7 @@ from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
+from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
 from prism_client.hints import HintsMixin
@@ -348,6 +349,7 @@ class AsyncPrism(HintsMixin):
         check_list("profiles", profiles)
         name = options.pop("name", "")
         project = await run_in_thread(partial(read_project, file, name=name, profiles=profiles))
+        refuse_writable_binds(project, "the sandbox has only a copy")
         for warning in project.warnings:
             logger.warning("%s", warning)
         services = await start_project(self._connection, project, options, on_output)

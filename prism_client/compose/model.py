@@ -70,6 +70,20 @@ class CopiedFile:
 
 
 @dataclass(frozen=True)
+class WritableBind:
+    """A bind mount whose changes must return to this machine.
+
+    Attributes:
+        source: Its path on this machine, which may not exist yet.
+        is_inside: Whether the compose file may use that path.
+    """
+
+    source: Path
+    target: str
+    is_inside: bool
+
+
+@dataclass(frozen=True)
 class Service:
     """A service, which becomes one sandbox.
 
@@ -98,6 +112,7 @@ class Service:
         is_logged: Whether the logs of its sandbox have the output of its command.
         architecture: The architecture that its node must have, such as amd64. Empty: any.
         may_pull: Whether its image is pulled if the cluster does not have it.
+        writable_binds: Its writable bind mounts, unless the file has chosen copies.
     """
 
     name: str
@@ -124,6 +139,7 @@ class Service:
     is_logged: bool = True
     architecture: str = ""
     may_pull: bool = True
+    writable_binds: tuple[WritableBind, ...] = ()
 
 
 @dataclass(frozen=True)

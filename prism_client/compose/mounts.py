@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from prism_client.compose.files import LocalPath
-from prism_client.compose.model import ComposeError, CopiedFile
+from prism_client.compose.model import ComposeError, CopiedFile, WritableBind
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_text
 from prism_client.file_mounts import find_volume_conflict
 
@@ -22,6 +22,7 @@ class Mounts:
         volumes: The option `volumes` of the sandbox.
         mounts: The option `mounts` of the sandbox.
         directories: The local directory of each bind mount, by target path.
+        writable_binds: The bind mounts that are not read-only.
     """
 
     warnings: list[str]
@@ -29,6 +30,7 @@ class Mounts:
     volumes: dict[str, str] = field(default_factory=dict)
     mounts: list[str] = field(default_factory=list)
     directories: dict[str, Path] = field(default_factory=dict)
+    writable_binds: list[WritableBind] = field(default_factory=list)
 
     def add_volumes(self, entries: list[Any], names: Mapping[str, str], where: str) -> None:
         """Add the `volumes` of a service.
@@ -93,6 +95,8 @@ class Mounts:
         path = source.path
         if path.name in ("docker.sock", "podman.sock"):
             raise ComposeError(f"{where}: {source.text}: a sandbox cannot control Docker")
+        if not is_read_only:
+            self.writable_binds.append(WritableBind(path, target, source.is_inside))
         # `Path.exists` raises an error below a directory that the user cannot enter.
         exists = os.path.exists(path)
         if exists and not path.is_dir():
@@ -103,15 +107,10 @@ class Mounts:
             if not exists or not (source.is_inside or is_read_only):
                 reason = "is outside of the project" if exists else "does not exist"
                 self.warnings.append(
-                    f"{where}: {source.text} {reason}: the sandbox gets an empty "
-                    "directory, and its changes stay there"
+                    f"{where}: {source.text} {reason}: the sandbox gets an empty directory"
                 )
                 return
             self.files.append(CopiedFile(source.inside(where), target))
-        if not is_read_only:
-            self.warnings.append(
-                f"{where}: {source.text}: the sandbox gets a copy, and its changes stay there"
-            )
 
     def _add_file(self, file: CopiedFile, is_read_only: bool, where: str) -> None:
         if isinstance(file.source, Path) and not file.source.is_file():

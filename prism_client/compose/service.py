@@ -38,6 +38,7 @@ PRISM_OPTIONS: Final = frozenset({
     "mark_port", "model", "node_selector", "on_preemption", "output_rate", "priority",
     "public_ports", "runtime", "secrets", "start_timeout", "wake_on_request",
 })  # fmt: skip
+_PRISM_KEYS: Final = PRISM_OPTIONS | {"copy_binds"}
 _KEYS: Final = frozenset({
     "image", "build", "command", "entrypoint", "environment", "working_dir", "user",
     "ports", "volumes", "depends_on", "healthcheck", "cpus", "mem_limit", "mem_reservation",
@@ -141,6 +142,7 @@ class ServiceReader:
             mounts.add_uses(values[kind], kind, self._contents.get(kind), where + kind)
         mounts.check_files(f"{where}volumes")
         options = self._read_options(values, where)
+        copies_binds = options.pop("copy_binds", False)
         if mounts.volumes:
             options["volumes"] = mounts.volumes
         if mounts.mounts:
@@ -172,6 +174,7 @@ class ServiceReader:
             has_input=to_flag(values.get("stdin_open")),
             is_logged=read_logging(values, where),
             architecture=read_architecture(values, where),
+            writable_binds=() if copies_binds else tuple(mounts.writable_binds),
             may_pull=read_pull_policy(values, where),
         )
 
@@ -363,8 +366,8 @@ def _to_cores(value: Any) -> str:
 def _read_prism_options(given: Any, where: str) -> dict[str, Any]:
     """Return `x-prism` with the types of the SDK. A value from a variable is always a text."""
     values = expect_mapping(given or {}, where)
-    if unknown := set(values) - PRISM_OPTIONS:
-        known = ", ".join(sorted(PRISM_OPTIONS))
+    if unknown := set(values) - _PRISM_KEYS:
+        known = ", ".join(sorted(_PRISM_KEYS))
         raise ComposeError(f"{where}: no option {', '.join(sorted(unknown))}; there are {known}")
     options: dict[str, Any] = {}
     for key, value in values.items():
@@ -380,7 +383,7 @@ def _read_prism_options(given: Any, where: str) -> dict[str, Any]:
             options[key] = {kind: to_count(count, place) for kind, count in counts.items()}
         elif key == "node_selector":
             options[key] = {name: each or "" for name, each in to_pairs(value, place).items()}
-        elif key == "wake_on_request":
+        elif key in ("wake_on_request", "copy_binds"):
             options[key] = to_flag(value)
         elif value is not None:
             if key in ("model", "on_preemption") and not isinstance(value, str):

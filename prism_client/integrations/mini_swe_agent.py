@@ -38,7 +38,7 @@ from typing import Any, Final
 
 from minisweagent import environments
 from minisweagent.environments.docker import DockerEnvironment, DockerEnvironmentConfig
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from prism_client import ClusterFaultError, ExecTimeoutError, PrismError, Sandbox
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
@@ -59,7 +59,7 @@ class PrismEnvironmentConfig(DockerEnvironmentConfig):
     """Settings of `PrismEnvironment`.
 
     They are the same as for mini-SWE-agent's DockerEnvironment, so that its configuration files
-    work. Only `executable`, `run_args` and `pull_timeout` have no effect.
+    work. `executable` and `pull_timeout` have no effect, and `run_args` can only have `--rm`.
     """
 
     image: str = "host"
@@ -70,6 +70,16 @@ class PrismEnvironmentConfig(DockerEnvironmentConfig):
     """Time after which the cluster deletes the sandbox, whatever happens."""
     sandbox: dict[str, Any] = Field(default_factory=dict)
     """More options of `prism_client.Sandbox.create`, such as {"memory": "4Gi", "cpu": 2}."""
+
+    @field_validator("run_args")
+    @classmethod
+    def _refuse_run_args(cls, arguments: list[str]) -> list[str]:
+        if others := [each for each in arguments if each != "--rm"]:
+            raise ValueError(
+                f"Prism does not support {' '.join(others)}: set run_args to [], and write the "
+                "options in `sandbox`, or use the environment `docker` with `prismctl docker`"
+            )
+        return arguments
 
 
 class PrismEnvironment(DockerEnvironment):

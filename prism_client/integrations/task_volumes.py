@@ -37,6 +37,8 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
     names: dict[str | Path, str] = {}
     services = []
     for service in project.services:
+        for bind in service.writable_binds:
+            _log.warning("Prism: each attempt has its own copy of %s", bind.source)
         volumes = service.options.get("volumes", {})
         for name in volumes:
             if name not in project.shared_volumes:

@@ -186,12 +186,12 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
     assert [each.target for each in web.files] == ["/data"]
     assert web.options["labels"] == {"team": "search"}
     assert web.options["reserved_memory"] == 1 << 30
+    assert [each.is_inside for each in web.writable_binds] == [True, True, False]
     found = "\n".join(project.warnings)
     for words in (
         "services.web.develop is ignored",
         "the variable NOBODY is not set",
         "services.web.cap_add",
-        "./conf: the sandbox gets a copy",
         "./new does not exist",
         ".. is outside",
         "services.web.labels",

@@ -13,8 +13,8 @@ from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import parse_registry
 from prism_contract.names import DEFAULT_PROJECT
 
-#: Parts of Docker's config.json that have an entry for each registry.
-_CONFIG_SECTIONS: Final = ("auths", "credHelpers")
+#: Parts of Docker's config.json that say where credentials are.
+_CONFIG_SECTIONS: Final = ("auths", "credHelpers", "credsStore")
 #: A credential helper that takes longer is killed.
 _HELPER_TIMEOUT_S: Final = 30.0
 #: The output of a Docker credential helper that has no credentials for a registry.
@@ -111,6 +111,11 @@ class Credentials:
             entries = {_registry_of(key): each for key, each in auths.items() if each}
             for key in sorted(entries, key=len, reverse=True):
                 if f"{repository}/".startswith(f"{key}/") and (login := _read_entry(entries[key])):
+                    return login
+            if store := content.get("credsStore"):
+                # `docker login` leaves an empty entry, whose key is the address in the store.
+                keys = [key for key in auths if _registry_of(key) == registry]
+                if login := _ask_helper(str(store), keys[0] if keys else registry):
                     return login
         except (AttributeError, TypeError, ValueError) as error:
             raise ImageError(f"the node's credentials for {registry}: {error}") from None

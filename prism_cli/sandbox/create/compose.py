@@ -13,6 +13,7 @@ from prism_cli.terminal.quantities import parse_pairs
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import SandboxOptions
+from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.model import Project
 from prism_client.compose.reader import read_project
 from prism_client.sync.client import Client
@@ -43,6 +44,7 @@ def create_services(
         history: Seconds for which their histories are kept.
     """
     project = read_project(file, name=name, profiles=profiles)
+    refuse_writable_binds(project, "prismctl ends while the services run")
     for warning in project.warnings:
         print_message(f"warning: {warning}")
     options: SandboxOptions = {"labels": parse_pairs(label, "--label", "team=search")}

@@ -53,6 +53,9 @@ _REGION: Final = "prism-region"
 _FALLBACK_REASONS: Final = frozenset({"NO_SUITABLE_NODE", "SNAPSHOT_NOT_FOUND", "START_FAILED"})
 #: Release 1 of E2B's packages. They send no token with `run_code`, unlike release 2.
 _FIRST_RELEASE: Final = re.compile(r"e2b-(js|python)-sdk/1\.")
+#: Clients that send `allow_internet_access: true` also if their user has not asked for it: E2B's
+#: packages before 2.51, and NeMo Gym.
+_ALWAYS_ASKS: Final = re.compile(r"e2b-(js|python)-sdk/(1|2\.([1-4]?[0-9]|50))\.|\bnemo-gym/")
 
 
 async def create(
@@ -76,7 +79,7 @@ async def create(
     """
     record = _make_record(fields, headers)
     timeout_s = _get_timeout(fields)
-    allowed = {"allow_internet_access": get_flag(fields, "allow_internet_access")}
+    allowed = {"allow_internet_access": _wants_internet(fields, record, headers)}
     network = make_network(
         get_object(fields, "network") | allowed, has_internet=settings.has_internet
     )
@@ -126,6 +129,17 @@ async def create(
             await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise
     return sandbox
+
+
+def _wants_internet(
+    fields: Mapping[str, Any], record: Record, headers: Mapping[str, str]
+) -> bool | None:
+    """Return the user's choice; None if there is none, or if it looks like a client's default."""
+    wanted = get_flag(fields, "allow_internet_access")
+    # Harbor sends true for each task that does not forbid the internet.
+    is_harbor = "harbor.trial_name" in record.metadata
+    is_default = is_harbor or _ALWAYS_ASKS.search(headers.get("user-agent", ""))
+    return None if wanted and is_default else wanted
 
 
 def _write_labels(spec: pb.SandboxSpec, record: Record, program: TemplateSettings) -> None:

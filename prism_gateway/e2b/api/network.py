@@ -26,7 +26,8 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
     """
     denied = get_list(network, "denyOut")
     allowed = get_list(network, "allowOut")
-    if get_flag(network, "allow_internet_access") is False:
+    wants_internet = get_flag(network, "allow_internet_access")
+    if wants_internet is False:
         denied = [EVERYWHERE]
     if denied and EVERYWHERE not in denied:
         raise InvalidArgumentError(
@@ -34,11 +35,12 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
             field="network.denyOut",
         )
     if not has_internet:
-        if allowed:
+        if allowed or (wants_internet and not denied):
+            field = "network.allowOut" if allowed else "allow_internet_access"
             raise InvalidArgumentError(
-                "network.allowOut: sandboxes have no access to other machines here; the operator "
-                "can allow it with --e2b-internet",
-                field="network.allowOut",
+                f"{field}: sandboxes have no access to other machines here; the operator can allow "
+                "it with --e2b-internet",
+                field=field,
             )
         return None
     allowed = list(dict.fromkeys(allowed))

@@ -51,7 +51,11 @@ async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
             # Those of the node come first.
             store.credentials.set_logins([(address, USER, "wrong")])
             login = {"auth": b64encode(f"{USER}:{PASSWORD}".encode()).decode()}
-            for content in ({"auths": {address: login}}, {"credHelpers": {address: "cloud"}}):
+            for content in (
+                {"auths": {address: login}},
+                {"credHelpers": {address: "cloud"}},
+                {"auths": {address: {}}, "credsStore": "cloud"},
+            ):
                 file.write_text(json.dumps(content))
                 assert check_credentials(file) == file
                 await store.pull(reference)
