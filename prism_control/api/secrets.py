@@ -32,6 +32,7 @@ from prism_control.calls.context import (
     current_project,
     full_name,
     latest_machine,
+    wait_for_members,
 )
 from prism_control.calls.forward import Context, accept_missing
 from prism_control.calls.retried_removals import check_older_than_call
@@ -89,6 +90,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                     "a new secret",
                     reason="SECRETS_KEY_MISSING",
                 )
+            await wait_for_members(self._api.cipher.is_ready, left_s)
             size = request.ByteSize()
             result = await self._api.submit(self._put(name, request), size)
             if isinstance(result, Refused):

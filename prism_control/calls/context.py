@@ -9,7 +9,13 @@ from typing import Final
 import grpc.aio
 
 from prism_contract.causes import Condition
-from prism_contract.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
+from prism_contract.errors import (
+    NoLeaderError,
+    NotFoundError,
+    PrismError,
+    UnauthenticatedError,
+    WrongStateError,
+)
 from prism_contract.limits import MIB
 from prism_contract.names import DEFAULT_PROJECT, shorten
 from prism_contract.rpc.channels import ChannelPool
@@ -33,6 +39,10 @@ _BARRIER_TIMEOUT_S: Final = 6.0
 #: Number of recently deleted sandboxes that are searched for an unknown name. Tombstones have no
 #: index of names.
 _DELETED_MAX: Final = 1000
+#: A new cluster agrees on its command version a moment after its first election.
+_VERSION_WAIT_S: Final = 5.0
+#: How often to look at the version during that wait.
+_VERSION_POLL_S: Final = 0.05
 #: Memory limit for the first messages of the calls that wait until their sandbox runs.
 _WAITING_BYTES_MAX: Final = 32 * MIB
 #: The part of that for one client.
@@ -159,6 +169,30 @@ async def commit(api: ApiContext, command: Command, size: int) -> Result:
     if isinstance(result, Refused):
         raise result.error()
     return result
+
+
+async def wait_for_members(is_agreed: Callable[[], bool], left_s: float) -> bool:
+    """Give a new cluster the time to agree on its command version; return whether it has.
+
+    Args:
+        is_agreed: Returns whether the control nodes allow what the call needs.
+        left_s: The time until the deadline of the call.
+    """
+    for _ in range(int(min(left_s / 2, _VERSION_WAIT_S) / _VERSION_POLL_S)):
+        if is_agreed():
+            break
+        await asyncio.sleep(_VERSION_POLL_S)
+    return is_agreed()
+
+
+async def require_version(api: ApiContext, version: int, left_s: float, refusal: str) -> None:
+    """Return when all control nodes know a command version.
+
+    Raises:
+        WrongStateError: They do not. `refusal` is the message.
+    """
+    if not await wait_for_members(lambda: api.machine().command_version >= version, left_s):
+        raise WrongStateError(refusal)
 
 
 def current_project() -> str:

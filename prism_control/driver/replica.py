@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event, SandboxChanged
 from prism_control.state.machine import Machine
-from prism_control.state.secrets import ENCRYPTED
+from prism_control.state.secrets import ENCRYPTED, TICKET_KEY
 from prism_control.state.snapshot import encode_snapshot
 from prism_daemon_base.notifier import KeyedNotifier, Notifier
 
@@ -60,12 +60,15 @@ class Replica:
     def backup(self) -> Iterable[bytes]:
         """Return the encoded state for a backup.
 
-        It has secrets and passwords only if they are encrypted, because people copy backups.
+        It has secrets and passwords only if they are encrypted, because people copy backups. The
+        key for tickets is never in it.
         """
         view = self.machine.snapshot_view()
         logins = (each for each in view.registry_logins if each.password.startswith(ENCRYPTED))
         secrets = (
-            each if each.value.startswith(ENCRYPTED) else replace(each, value="")
+            each
+            if each.value.startswith(ENCRYPTED) and each.name != TICKET_KEY
+            else replace(each, value="")
             for each in view.secrets
         )
         return encode_snapshot(replace(view, registry_logins=tuple(logins), secrets=tuple(secrets)))

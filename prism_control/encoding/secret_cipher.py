@@ -12,9 +12,10 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from prism_contract.errors import WrongStateError
 from prism_control.encoding.secret_keys import Keyring, missing_key
 from prism_control.raft.types import Member, MemberId
-from prism_control.state.secrets import ENCRYPTED, RegistryLogin
+from prism_control.state.secrets import ENCRYPTED, TICKET_KEY, RegistryLogin, SecretRow
 
 #: Size of the random nonce that is stored in front of each ciphertext.
 _NONCE_BYTES: Final = 12
@@ -29,7 +30,7 @@ class SecretCipher:
     that key, because the transport sends it ahead of the log.
 
     Args:
-        keys: The keys of this control node. Without any keys, values are stored as plaintext.
+        keys: The keys of this control node. Only tests omit them; values then stay plain.
     """
 
     def __init__(self, keys: Keyring | None = None) -> None:
@@ -77,6 +78,10 @@ class SecretCipher:
 
     # ── Encryption ───────────────────────────────────────────────────────────────────────────
 
+    def is_ready(self) -> bool:
+        """Return False while the cluster needs a key of its own, and may not make it yet."""
+        return bool(self._ciphers) or self._generated is None or self.may_generate()
+
     def encrypt(self, name: str, text: str) -> str:
         """Return the ciphertext to store in the Raft log.
 
@@ -86,8 +91,14 @@ class SecretCipher:
             text: The plaintext.
 
         Raises:
-            WrongStateError: The control nodes have different keys.
+            WrongStateError: The control nodes have different keys, or the cluster has none yet.
         """
+        if not self.is_ready():
+            raise missing_key(
+                "the cluster has no key for secrets yet, because a control node is not upgraded or "
+                "has never answered: see `prismctl control-node ls`, and finish the upgrade, or "
+                "start or remove that control node"
+            )
         key_id = self._find_key()
         cipher = self._cipher(key_id)
         if cipher is None:
@@ -117,6 +128,13 @@ class SecretCipher:
             return cipher.decrypt(nonce, encrypted, name.encode()).decode()
         except (InvalidTag, ValueError):
             raise missing_key("its stored ciphertext is corrupt") from None
+
+    def ticket_key(self, row: SecretRow | None) -> bytes:
+        """Return the key that signs tickets; empty if there is none that this member can read."""
+        try:
+            return b"" if row is None else self.decrypt(TICKET_KEY, row.value).encode()
+        except WrongStateError:
+            return b""
 
     def can_decrypt(self, value: str) -> bool:
         """Whether this control node has the key of a value."""

@@ -10,7 +10,7 @@ from prism_control.batching.batcher import Batcher
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher, login_name
 from prism_control.state.machine import Machine
-from prism_control.state.secrets import TICKET_KEY, ReencryptSecret
+from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, ReencryptSecret
 
 logger = logging.getLogger(__name__)
 
@@ -38,17 +38,18 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
 
     Runs on the leader until cancelled.
     """
-    finished: str | None = None
+    finished: tuple[str, int] | None = None
     while True:
         key_id = cipher.common_key()
+        goal = key_id, replica.machine.command_version
         # An unreadable secret becomes readable when somebody stores it again.
-        if key_id != finished or cipher.unreadable:
+        if goal != finished or cipher.unreadable:
             stored = list(_stored(replica.machine))
-            _report_unreadable(
-                cipher, [each for each in stored if not cipher.can_decrypt(each.value)]
-            )
+            unreadable = (each for each in stored if not cipher.can_decrypt(each.value))
+            # Nobody has to store the key for tickets again: the next ticket makes a new one.
+            _report_unreadable(cipher, [each for each in unreadable if each.name != TICKET_KEY])
             due = [each for each in stored if cipher.needs_reencryption(each.value, key_id)]
-            finished = None if due else key_id
+            finished = None if due else goal
             if count := await _reencrypt(cipher, due, batcher):
                 logger.info("encrypted %d secrets and passwords with key %s", count, key_id)
         await asyncio.sleep(_INTERVAL_S)
@@ -92,9 +93,9 @@ async def _reencrypt(cipher: SecretCipher, due: list[_Stored], batcher: Batcher)
 
 
 def _stored(machine: Machine) -> Iterator[_Stored]:
-    """Return all secrets and passwords. The key for tickets stays as it is (docs/adr/0073)."""
+    """Return all secrets and passwords. Release 0.1 can use only a plain key for tickets."""
     for secret in machine.secrets():
-        if secret.name != TICKET_KEY:
+        if secret.name != TICKET_KEY or machine.command_version >= GENERATED_KEYS_VERSION:
             yield _Stored(secret.name, secret.name, "", secret.update_ms, secret.value)
     for logins in machine.logins_by_project().values():
         for login in logins:

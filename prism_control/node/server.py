@@ -53,6 +53,7 @@ from prism_control.raft.types import Configuration, Member
 from prism_control.regions.directory import OwnRegion
 from prism_control.regions.exchange import RegionExchange
 from prism_control.scaling.provider import Providers
+from prism_control.state.secrets import TICKET_KEY
 from prism_control.storage.directory import DataDirectory
 from prism_control.storage.errors import StorageError
 from prism_control.storage.log import LogStore
@@ -230,7 +231,7 @@ class ControlNode:
             table=lambda: self._replica.machine.tokens if self._member is not None else None,
             confirm=self._read_barrier,
             directory=directory.path,
-            ticket_key=lambda: self._replica.machine.ticket_key,
+            ticket_key=lambda: self._cipher.ticket_key(self._replica.machine.secret(TICKET_KEY)),
             wrong_tokens=AuthFailureLimiter(self._metrics.access),
             is_elsewhere=lambda sandbox_id: is_elsewhere(
                 self._replica.machine, self._region(), sandbox_id

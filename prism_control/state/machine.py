@@ -55,7 +55,6 @@ from prism_control.state.results import (
 )
 from prism_control.state.search import ALL_SANDBOXES, SandboxFilter
 from prism_control.state.secrets import (
-    TICKET_KEY,
     RegistryLogin,
     SecretRow,
 )
@@ -527,12 +526,6 @@ class Machine:
     def secret(self, name: str) -> SecretRow | None:
         """Return a secret by its name."""
         return self._tables.secrets.get(name)
-
-    @property
-    def ticket_key(self) -> bytes:
-        """The ticket key; empty until the first ticket is created, and after a restore."""
-        row = self._tables.secrets.get(TICKET_KEY)
-        return b"" if row is None else row.value.encode()
 
     @property
     def usage(self) -> UsageTable:

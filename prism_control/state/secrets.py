@@ -16,7 +16,8 @@ TICKET_KEY: Final = "/tickets"
 ENCRYPTED: Final = "\0"
 #: The first command version with `PutSecret.keeps_hosts`, and with logins of the default project.
 EXPLICIT_ACCESS_VERSION: Final = 3
-#: Members with this command version store the generated keys for secrets that they receive.
+#: Members with this command version store the generated keys for secrets that they receive, and
+#: decrypt the key for tickets.
 GENERATED_KEYS_VERSION: Final = 3
 
 

@@ -37,11 +37,12 @@ from prism_control.calls.context import (
     current_project,
     find_exact_sandbox,
     latest_machine,
+    require_version,
 )
 from prism_control.calls.forward import Context, accept_missing, forwarded_metadata
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow
+from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import PROJECT_TOKENS_MAX, PutToken, RemoveToken, TokenRow
 from prism_daemon_base import caller, tickets, tokens
@@ -83,6 +84,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._other_apis = other_apis
         #: The new tokens that wait for their commit, by id. They count for a project's limit.
         self._creating: dict[str, TokenRow] = {}
+        #: Held while the key for tickets is made, so that no call replaces the key of another.
+        self._ticket_key_lock = asyncio.Lock()
 
     async def CreateToken(
         self, request: pb.CreateTokenRequest, context: Context
@@ -252,18 +255,35 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             raise InvalidArgumentError("ttl: must be from 1 second to 30 days", field="ttl")
         validation.check_reference(request.sandbox, "sandbox")
         machine = await latest_machine(self._api, context)
-        if machine.ticket_key or not machine.tokens.required:
-            return _create_ticket(machine, request, ttl_s)
+        if (key := self._ticket_key()) or not machine.tokens.required:
+            return _create_ticket(machine, request, ttl_s, key)
 
         async def create(
             request: pb.CreatePortTicketRequest, left_s: float
         ) -> pb.CreatePortTicketResponse:
-            # The first ticket needs a new key. If a concurrent call stores a key first, this
-            # command is refused.
-            await self._api.submit(PutSecret(SecretRow(TICKET_KEY, secrets.token_hex(32))), 200)
-            return _create_ticket(self._api.machine(), request, ttl_s)
+            async with self._ticket_key_lock:
+                if not self._ticket_key():
+                    await self._make_ticket_key(left_s)
+            return _create_ticket(self._api.machine(), request, ttl_s, self._ticket_key())
 
         return await self._api.forwarder.call(request, context, create)
+
+    def _ticket_key(self) -> bytes:
+        return self._api.cipher.ticket_key(self._api.machine().secret(TICKET_KEY))
+
+    async def _make_ticket_key(self, left_s: float) -> None:
+        """Store the first key for tickets, or replace one whose key for secrets is lost."""
+        refusal = (
+            "the first signed URL needs all control nodes to be upgraded: finish the upgrade, and "
+            "see `prismctl control-node ls`"
+        )
+        await require_version(self._api, GENERATED_KEYS_VERSION, left_s, refusal)
+        cipher = self._api.cipher
+        stored = self._api.machine().secret(TICKET_KEY)
+        is_lost = stored is not None and not cipher.ticket_key(stored)
+        row = SecretRow(TICKET_KEY, cipher.encrypt(TICKET_KEY, secrets.token_hex(32)))
+        # If an earlier attempt has stored a key meanwhile, this command is refused.
+        await self._api.submit(PutSecret(row, replace=is_lost), 200)
 
     async def _put(self, command: PutToken, secret: str) -> pb.CreateTokenResponse:
         await commit(self._api, command, 200)
@@ -380,7 +400,7 @@ def _check_may_manage(me: caller.Caller, role: int, project: str) -> None:
 
 
 def _create_ticket(
-    machine: Machine, request: pb.CreatePortTicketRequest, ttl_s: int
+    machine: Machine, request: pb.CreatePortTicketRequest, ttl_s: int, key: bytes
 ) -> pb.CreatePortTicketResponse:
     """Return a ticket for the caller; an empty one if the cluster needs no tokens.
 
@@ -408,7 +428,7 @@ def _create_ticket(
     if token.expire_ms:
         expire_ms = min(expire_ms, token.expire_ms)
     return pb.CreatePortTicketResponse(
-        ticket=ticket.sign(token.digest, machine.ticket_key), expire_time=timestamp(expire_ms)
+        ticket=ticket.sign(token.digest, key), expire_time=timestamp(expire_ms)
     )
 
 

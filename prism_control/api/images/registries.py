@@ -3,7 +3,6 @@
 They are a part of the replicated state. No method returns a password.
 """
 
-import asyncio
 from typing import Final
 
 from google.protobuf import empty_pb2
@@ -14,7 +13,6 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
-    WrongStateError,
 )
 from prism_contract.image_names import parse_registry
 from prism_contract.limits import KIB
@@ -25,6 +23,8 @@ from prism_control.calls.context import (
     commit,
     current_project,
     latest_machine,
+    require_version,
+    wait_for_members,
 )
 from prism_control.calls.forward import Context, accept_missing
 from prism_control.calls.retried_removals import check_older_than_call
@@ -38,10 +38,6 @@ from prism_daemon_base import caller
 _USERNAME_BYTES_MAX: Final = 256
 #: Tokens of cloud providers have up to 5 KB.
 _PASSWORD_BYTES_MAX: Final = 16 * KIB
-#: A new cluster agrees on its command version a moment after its first election.
-_VERSION_WAIT_S: Final = 5.0
-#: How often to look at the version during that wait.
-_VERSION_POLL_S: Final = 0.05
 
 
 class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
@@ -58,7 +54,12 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
 
         async def store(request: image_pb2.LoginRequest, left_s: float) -> image_pb2.RegistryLogin:
             if login.project == DEFAULT_PROJECT:
-                await self._wait_for_version(min(left_s / 2, _VERSION_WAIT_S))
+                refusal = (
+                    "the project default can have its own login only when all control nodes are "
+                    "upgraded: finish the upgrade, or share the login with --all-projects"
+                )
+                await require_version(self._api, EXPLICIT_ACCESS_VERSION, left_s, refusal)
+            await wait_for_members(self._api.cipher.is_ready, left_s)
             password = self._api.cipher.encrypt(login_name(login), login.password)
             encrypted = SetRegistryLogin(replace(login, password=password))
             await commit(self._api, encrypted, request.ByteSize())
@@ -88,17 +89,6 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         check_project(machine, project)
         logins = [*machine.registry_logins(project or DEFAULT_PROJECT), *machine.registry_logins()]
         return image_pb2.ListLoginsResponse(logins=map(_proto, logins))
-
-    async def _wait_for_version(self, timeout_s: float) -> None:
-        """Return when all control nodes can store a login of the default project."""
-        for _ in range(1 + int(timeout_s / _VERSION_POLL_S)):
-            if self._api.machine().command_version >= EXPLICIT_ACCESS_VERSION:
-                return
-            await asyncio.sleep(_VERSION_POLL_S)
-        raise WrongStateError(
-            "the project default can have its own login only when all control nodes are upgraded: "
-            "finish the upgrade, or share the login with --all-projects"
-        )
 
     def _find(self, registry: str, project: str) -> image_pb2.RegistryLogin:
         machine = self._api.machine()

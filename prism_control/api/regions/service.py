@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -31,7 +32,7 @@ from prism_contract.regions import tag_of_region, validate_region_name
 from prism_contract.rpc import tls, trust
 from prism_contract.rpc.channels import ChannelPool, open_without_client_certificate
 from prism_contract.tokens import split_token
-from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.context import ApiContext, commit, wait_for_members
 from prism_control.calls.forward import Context, accept_missing
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.regions.directory import (
@@ -269,6 +270,7 @@ class RegionServicer(
             if own is None and not name:
                 raise InvalidArgumentError("this cluster needs a name, too: add `--here NAME`")
             if own is None:
+                await wait_for_members(self._api.cipher.is_ready, math.inf)
                 command, digest = new_secret(self._api.cipher)
                 await commit(self._api, command, 500)
                 own = RegionRow(name, cluster_id, tuple(self._leader().addresses()), digest, 0)

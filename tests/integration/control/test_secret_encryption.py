@@ -20,6 +20,11 @@ PATH = "/etc/prism/secrets.key"
 OLD = base64.b64encode(os.urandom(32)).decode()
 NEW = base64.b64encode(os.urandom(32)).decode()
 OTHER = base64.b64encode(os.urandom(32)).decode()
+_VERSION_1 = "from prism_control.state import commands\ncommands.VERSION = 1"
+_STORES_PLAIN_TEXT = """
+from prism_control.encoding.secret_cipher import SecretCipher
+SecretCipher.is_ready = lambda self: True
+"""
 
 
 def files_with(directory: Path, text: str) -> list[str]:
@@ -104,7 +109,7 @@ def test_a_cluster_without_a_key_makes_one_that_all_members_get(tmp_path: Path) 
 
 def test_plain_secrets_are_encrypted_when_the_last_member_is_upgraded(tmp_path: Path) -> None:
     value = secrets.token_hex(16)
-    old = "from prism_control.state import commands\ncommands.VERSION = 1"
+    old = f"{_VERSION_1}\n{_STORES_PLAIN_TEXT}"
     with Cluster(tmp_path, 1, prelude=old) as made:
         node = made.control
         node.call("CreateSecret", name="KEY", value=value)
@@ -114,3 +119,14 @@ def test_plain_secrets_are_encrypted_when_the_last_member_is_upgraded(tmp_path: 
         node.start().wait_ready()
         wait_for("the encryption", lambda: "encrypted 1 secrets and passwords" in node.log)
         node.call("CreateSecret", name="KEY", value=value)
+
+
+def test_a_cluster_that_cannot_make_its_key_yet_stores_no_plain_text(tmp_path: Path) -> None:
+    value = secrets.token_hex(16)
+    no_wait = "from prism_control.calls import context\ncontext._VERSION_WAIT_S = 0"
+    with Cluster(tmp_path, 1, prelude=f"{_VERSION_1}\n{no_wait}") as made:
+        node = made.control
+        assert node.reason("CreateSecret", name="KEY", value=value) == "SECRETS_KEY_MISSING"
+        login = {"registry": "ghcr.io", "username": "me", "password": value, "all_projects": True}
+        assert node.reason("Login", **login) == "SECRETS_KEY_MISSING"
+        assert files_with(node.data, value) == []

@@ -103,7 +103,8 @@ def test_an_invalid_file_is_refused_without_its_text(tmp_path: Path, text: str) 
 
 def test_a_key_is_generated_only_when_all_members_can_receive_it(tmp_path: Path) -> None:
     cipher = SecretCipher(Keyring((), GeneratedKeys(tmp_path)))
-    assert cipher.encrypt("KEY", "text") == "text"
+    with pytest.raises(WrongStateError, match="no key for secrets yet"):
+        cipher.encrypt("KEY", "text")
     assert cipher.common_key() == ""
     cipher.may_generate = lambda: True
     assert cipher.needs_reencryption("text", cipher.common_key())

@@ -16,8 +16,10 @@ OLD = b"o" * 32
 NEW = b"n" * 32
 
 
-async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() -> None:
+@pytest.mark.parametrize("version", [1, 3])
+async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing(version: int) -> None:
     leader = Driver()
+    leader.run(c.RaiseVersion(version))
     old = SecretCipher(Keyring([OLD]))
     login = RegistryLogin("ghcr.io", "me", "password")
     leader.run(
@@ -36,7 +38,8 @@ async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() ->
             await keep_encrypted(
                 SecretCipher(Keyring([NEW, OLD])), Mock(machine=leader.machine), batcher
             )
-    assert submit.await_count == 3
+    assert submit.await_count == (3 if version == 1 else 4)
+    assert (leader.machine.secret(TICKET_KEY).value == "key") == (version == 1)
     new = SecretCipher(Keyring([NEW]))
     texts = [
         new.decrypt(row.name, row.value) for row in leader.machine.secrets() if row.name not in "AB"

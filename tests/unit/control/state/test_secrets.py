@@ -68,14 +68,15 @@ def test_snapshots_have_all_texts_but_backups_only_encrypted_ones_and_logs_none(
     items = (
         *(put(name, text) for name, text in texts.items()),
         *(c.SetRegistryLogin(RegistryLogin(name, "me", text)) for name, text in texts.items()),
-        put(TICKET_KEY),
+        put(TICKET_KEY, encrypted),
     )
     assert "hunter2" not in repr(items), "commands can get into a log"
     replica.apply(1, c.encode(c.Proposal(1, items)))
-    assert restored(replica.machine).ticket_key == b"hunter2"
+    assert restored(replica.machine).secret("a").value == "hunter2"
     assert b"hunter2" not in b"".join(replica.backup())
     backup = Machine.from_snapshot(replica.backup())
     assert backup.secret("a").value == ""
+    assert backup.secret(TICKET_KEY).value == ""
     assert backup.secret("b").value == encrypted
     assert [each.password for each in backup.registry_logins()] == [encrypted]
 

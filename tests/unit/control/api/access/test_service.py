@@ -18,11 +18,14 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_control.api.access.service import AccessServicer
-from prism_control.state.commands import Command
+from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.encoding.secret_keys import Keyring
+from prism_control.state.commands import Command, RaiseVersion
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.results import Result
+from prism_control.state.secrets import TICKET_KEY
 from prism_control.state.tokens import PutToken, TokenRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller, Role
@@ -37,6 +40,7 @@ class Tokens(Leader):
     def __init__(self) -> None:
         super().__init__()
         self.run(
+            RaiseVersion(3),
             CreateProject("r", "evals", NO_QUOTA, 1),
             PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
             PutToken(
@@ -208,6 +212,21 @@ async def test_a_ticket_expires_with_its_token() -> None:
     request = pb.CreatePortTicketRequest(sandbox="s1", port=80)
     ticket = await leader.service.CreatePortTicket(request, CALL)
     assert ticket.expire_time.ToMilliseconds() == leader.machine.tokens.rows["tk-1"].expire_ms
+
+
+async def test_the_key_for_tickets_is_encrypted_and_replaced_only_if_it_is_unreadable() -> None:
+    leader = Tokens()
+    leader.create_in_state(SandboxState.PENDING, "s1")
+    caller.identity.set(ANN)
+    keys = []
+    for secrets_key in (b"a" * 32, b"a" * 32, b"b" * 32):
+        cipher = SecretCipher(Keyring([secrets_key]))
+        service = AccessServicer(replace(leader.api, cipher=cipher), Mock(), Mock(), tuple)
+        await service.CreatePortTicket(pb.CreatePortTicketRequest(sandbox="s1", port=80), CALL)
+        row = leader.machine.secret(TICKET_KEY)
+        keys.append(cipher.ticket_key(row))
+        assert keys[-1].decode() not in row.value
+    assert keys[0] == keys[1] != keys[2]
 
 
 async def test_the_old_secret_of_a_rotated_token_gets_no_ticket_of_the_new_one() -> None:
