@@ -66,6 +66,9 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
         command = PutNodeGroup(_parse(request.group), is_new)
 
         async def put(request: Any, left_s: float) -> pb.NodeGroup:
+            # A group with this field was read from the cluster, so its sender knows all settings.
+            if not (is_new or request.group.HasField("create_time")):
+                _check_complete(request.group, _find(self._api.machine(), command.group.name))
             await commit(self._api, command, request.ByteSize())
             return _find(self._api.machine(), command.group.name)
 
@@ -110,6 +113,28 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove, accept_missing)
+
+
+def _check_complete(group: pb.NodeGroup, stored: pb.NodeGroup) -> None:
+    """Check that an update does not reset a setting by leaving it out.
+
+    Raises:
+        InvalidArgumentError: It does.
+    """
+    omitted = [f"options.{key}" for key in sorted(stored.options) if key not in group.options]
+    omitted += (
+        it for it in ("schedules", "price") if getattr(stored, it) and not getattr(group, it)
+    )
+    for name, default_s in (("idle", _IDLE_DEFAULT_S), ("start_timeout", _START_DEFAULT_S)):
+        is_default = getattr(stored, name).ToMilliseconds() == 1000 * default_s
+        if not (is_default or group.HasField(name)):  # type: ignore[arg-type]
+            omitted.append(name)
+    if omitted:
+        raise InvalidArgumentError(
+            f"group: the update would reset {', '.join(omitted)}: send all settings, or change the "
+            "group that GetNodeGroup returns and send it back",
+            field="group",
+        )
 
 
 def _parse(group: pb.NodeGroup) -> NodeGroupRow:

@@ -7,6 +7,7 @@ at the end, with a default: a region that runs the previous release ignores them
 from __future__ import annotations
 
 import hashlib
+import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,6 +25,7 @@ from prism_contract.names import validate_name
 from prism_contract.regions import validate_patterns, validate_region_name
 from prism_contract.rpc import tls
 from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.regions.image_names import own_images
 from prism_control.scheduler.regions import OFFERS_MAX, Offer, summarize
 from prism_control.state.machine import Machine
 from prism_control.state.projects import ProjectAmounts
@@ -36,6 +38,8 @@ T = TypeVar("T")
 
 #: A summary is cached for this time, because it takes 20 ms to compute one for 1,000 nodes.
 _SUMMARY_AGE_MAX_S: Final = 0.5
+#: The names of images are cached for this time, because finding them reads the whole catalogue.
+_IMAGES_AGE_MAX_S: Final = 1.0
 #: In the year 6429. The API cannot show times after the year 9999.
 _TIME_MAX_MS: Final = 1 << 47
 
@@ -45,6 +49,7 @@ class Directory(Struct, frozen=True, array_like=True):
 
     Attributes:
         revoked: The ids of other regions' tokens that this region refuses.
+        images: The hashes of the names of its saved images.
     """
 
     cluster_id: str
@@ -52,6 +57,7 @@ class Directory(Struct, frozen=True, array_like=True):
     projects: tuple[SharedProject, ...]
     needs_tokens: bool = False
     revoked: tuple[str, ...] = ()
+    images: tuple[int, ...] = ()
 
 
 class Summary(Struct, frozen=True, array_like=True):
@@ -91,6 +97,10 @@ class OwnRegion:
         self._machine = machine
         self._cluster_id = cluster_id
         self._directory: tuple[object, VersionedPart] | None = None
+        #: The cached names of images, and the monotonic time and the state of their computation.
+        self._images: tuple[int, ...] = ()
+        self._images_s = -math.inf
+        self._images_stamp: object = None
         #: The cached summary: the monotonic time and the state at which it was computed, the
         #: summary, and its encoding.
         self._summary: tuple[float, object, Summary, VersionedPart] | None = None
@@ -98,7 +108,9 @@ class OwnRegion:
     def directory(self) -> VersionedPart:
         """Return the encoded `Directory`."""
         machine = self._machine()
-        stamp = machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
+        changes = machine.list_changes
+        images = self._own_images(machine)
+        stamp = machine, changes.get("tokens"), changes.get("projects"), images
         if self._directory is None or self._directory[0] != stamp:
             projects = tuple(
                 SharedProject(*(getattr(row, name) for name in SharedProject.__struct_fields__))
@@ -108,9 +120,19 @@ class OwnRegion:
             table = machine.tokens
             rows = tuple(table.rows.values())
             revoked = tuple(table.revoked)
-            directory = Directory(self._cluster_id(), rows, projects, table.required, revoked)
+            directory = Directory(
+                self._cluster_id(), rows, projects, table.required, revoked, images
+            )
             self._directory = stamp, _part(directory)
         return self._directory[1]
+
+    def _own_images(self, machine: Machine) -> tuple[int, ...]:
+        stamp = machine, machine.list_changes.get("images")
+        if stamp != self._images_stamp and time.monotonic() > self._images_s + _IMAGES_AGE_MAX_S:
+            self._images = own_images(machine)
+            self._images_s = time.monotonic()
+            self._images_stamp = stamp
+        return self._images
 
     def summary(self) -> tuple[Summary, VersionedPart]:
         """Return the summary and its encoding."""
@@ -166,6 +188,7 @@ def read_directory(content: bytes) -> Directory:
     for token in directory.tokens:
         _check_numbers([token.role - 1], OPERATOR - 1)
         _check_numbers([token.create_ms, token.expire_ms], _TIME_MAX_MS)
+    _check_numbers(directory.images, 1 << 48)
     return directory
 
 

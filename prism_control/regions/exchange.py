@@ -34,6 +34,7 @@ from prism_control.regions.directory import (
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
 from prism_control.state.regions import (
+    IMAGE_NAMES_VERSION,
     LeaveRegions,
     PutRegions,
     RegionAccess,
@@ -76,6 +77,8 @@ class RegionContact:
         request: The next request, with the versions that this region has.
         regions_version: The version of the rows of regions that it has sent last.
         sent_change_ms: The change time of the last row of this region that was sent to it.
+        lacks_images: The copy of its directory has no images, because this cluster could not
+            store them yet.
     """
 
     seen_ms: int = 0
@@ -86,6 +89,7 @@ class RegionContact:
     request: pb.ExchangeRegionRequest = field(default_factory=pb.ExchangeRegionRequest)
     regions_version: bytes = b""
     sent_change_ms: int = 0
+    lacks_images: bool = False
 
 
 class RegionExchange:
@@ -156,6 +160,8 @@ class RegionExchange:
             if row is None:  # `run` ends this task, unless the region comes back
                 await asyncio.sleep(interval_s)
                 continue
+            if contact.lacks_images and self._machine().command_version >= IMAGE_NAMES_VERSION:
+                contact.request.directory_version = b""
             is_current = contact.round_trip_s and not contact.problem
             contact.request.wait_ms = int(1000 * interval_s) if is_current else 0
             try:
@@ -250,6 +256,7 @@ class RegionExchange:
         Raises:
             PrismError: It was not committed.
         """
+        has_images = self._machine().command_version >= IMAGE_NAMES_VERSION
         access = RegionAccess(
             directory.cluster_id,
             directory.tokens,
@@ -257,11 +264,13 @@ class RegionExchange:
             self._now_ms(),
             needs_tokens=directory.needs_tokens,
             revoked=directory.revoked,
+            images=directory.images if has_images else (),
         )
         await self._submit(access, size_bytes)
         if contact := self.contacts.get(directory.cluster_id):
             # Request the directory again, because the replaced copy may have been newer.
             contact.request.directory_version = b""
+            contact.lacks_images = not has_images
 
     async def _accept_summary(
         self, cluster_id: str, contact: RegionContact, answer: pb.ExchangeRegionResponse

@@ -21,6 +21,8 @@ from prism_control.state.tokens import TokenRow
 REGION_KEY: Final = "/region"
 #: Maximum number of rows, including regions that have left. Each region polls all the others.
 REGIONS_MAX: Final = 250
+#: The first command version with `RegionAccess.images`.
+IMAGE_NAMES_VERSION: Final = 3
 
 
 class RegionRow(Struct, frozen=True, array_like=True, gc=False):
@@ -75,6 +77,7 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
             too, permanently.
         revoked: Ids of the tokens of other regions that were revoked there.
         is_suspended: Its tokens are refused, because it has not answered for a long time.
+        images: See `prism_control.regions.image_names`.
     """
 
     cluster_id: str
@@ -85,6 +88,7 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
     needs_tokens: bool = False
     revoked: tuple[str, ...] = ()
     is_suspended: bool = False
+    images: tuple[int, ...] = ()
 
 
 class SetRegionUse(Struct, frozen=True, array_like=True, gc=False, tag=59):

@@ -57,6 +57,13 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
             wait_for("its data is removed", lambda: not killed.exists())
             commands = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
             assert ["sleep", "98765"] not in commands
+        for group in (bad, good):
+            partial = {"name": group["name"], "provider": "local", "nodes_max": 3}
+            assert node.reason("UpdateNodeGroup", group=partial) == "INVALID_ARGUMENT"
+        whole = node.call("GetNodeGroup", name="bad")
+        whole.options.clear()
+        whole.nodes_max = 0
+        assert not node.call("UpdateNodeGroup", group=whole).options
         node.call("UpdateNodeGroup", group={**good, "nodes_max": 0})
         wait_for("all leave", lambda: not node.call("GetNodeGroup", name="good").instances)
         assert count_agents(local_nodes) == 0

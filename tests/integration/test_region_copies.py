@@ -42,6 +42,7 @@ async def take_slowly(self, transfer, *arguments):
     return layers
 ImageAssembler.take = take_slowly
 """
+_CURRENT_NAMES = "from prism_control.regions import directory\ndirectory._IMAGES_AGE_MAX_S = -1"
 
 
 @dataclass(frozen=True)
@@ -95,12 +96,13 @@ async def regions(
     directory = tmp_path_factory.mktemp("regions")
     base = registry.push(busybox_image(directory / "layout"), "regions/base:1")
     taken = registry.push(directory / "layout", "regions/app:1")
+    registry.push(directory / "layout", "regions/away:1")
     agents: dict[str, Any] = {
         "agent_flags": ["--on-exit=delete"],
         "agent_prelude": _DROPS_DURING_TRANSFER,
     }
     async with (
-        Cluster(directory / "east", agents=["e1"], **agents) as first,
+        Cluster(directory / "east", agents=["e1"], prelude=_CURRENT_NAMES, **agents) as first,
         Cluster(directory / "west", 2, agents=WEST_NODES, **agents) as west,
     ):
         east = first.control
@@ -239,8 +241,19 @@ async def test_a_mount_comes_from_another_region_with_the_same_data_or_not_at_al
 
 async def test_without_the_other_region_registries_work(regions: Regions) -> None:
     """This is the last test, because east does not come back."""
+    away = regions.base.replace("/base:", "/away:")
+    await regions.build("blue", away, "not from the registry")
+    # The names of images travel with the tokens.
+    made = regions.east.call(
+        "CreateToken", bearer(regions.token), name="later", role="ROLE_OPERATOR"
+    )
+    wait_for("west has the names", lambda: not failure(regions.west, made.secret, "blue"))
     regions.east.kill()
     async with regions.client("west", "blue") as west:
+        with pytest.raises(PrismError, match="was saved in another region"):
+            await west.create(away)
+        reason = regions.west.reason("PullImage", bearer(regions.token, "blue"), image=away)
+        assert reason == "REGION_UNREACHABLE"
         await west.images.pull(regions.base)
         with pytest.raises(PrismError, match="the region east does not answer, and may have it"):
             await west.create(APP)

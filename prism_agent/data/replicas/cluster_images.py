@@ -50,7 +50,7 @@ _NOT_IN_REGISTRY: Final = frozenset(
     {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
 )
 #: These errors of the leader mean that another region has the image, but this node may not get it.
-_REFUSAL_REASONS: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
+_REFUSAL_REASONS: Final = frozenset({"REGION_NOT_ALLOWED", "REGION_UNREACHABLE", "QUOTA_EXCEEDED"})
 
 
 class ClusterImages:
@@ -197,7 +197,7 @@ class ClusterImages:
 
         Raises:
             ImageError: It cannot be stored; or the `failure` of its registry, with a hint.
-            PrismError: Another region has it, but the project may not have it here.
+            PrismError: Another region has it, but is unreachable, or may not send it here.
         """
         try:
             return await self._fetch(wanted, on_progress)

@@ -19,6 +19,7 @@ from prism_contract.errors import (
     CopyInProgressError,
     NotFoundError,
     PrismError,
+    RegionUnreachableError,
     WrongStateError,
 )
 from prism_contract.image_names import (
@@ -32,6 +33,7 @@ from prism_control.data import records
 from prism_control.data.copies import sources
 from prism_control.data.copies.regions import OtherRegions, Search, Sender
 from prism_control.data.quota import StoredQuota
+from prism_control.regions.image_names import is_saved_in
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 
@@ -103,10 +105,19 @@ class RegionImports:
 
         Raises:
             WrongStateError: This region has a copy of another snapshot with this name.
+            RegionUnreachableError: The name must not be looked up in a registry, because a region
+                that has such an image cannot send it now.
             PrismError: The project's quota is full, or its data may not be in this region.
         """
-        search = await self._search(name, "", waits_for_slow_regions=waits_for_slow_regions)
+        machine = self._api.machine()
+        is_saved = is_saved_in(machine, self._regions.to_ask(machine, split_owner(name)[0]), name)
+        waits = waits_for_slow_regions or is_saved
+        search = await self._search(name, "", waits_for_slow_regions=waits)
         if search.found is None:
+            if is_saved and search.note and not self._api.machine().catalogue.resolve(name):
+                raise RegionUnreachableError(
+                    f"image {without_owner(name)} was saved in another region: {search.note}"
+                )
             return search.note
         found = search.found[0]
         region = search.found[1].region

@@ -17,7 +17,12 @@ from tests.rigs.programs import environment, prismctl
 from tests.rigs.waiting import wait_for
 
 pytestmark = needs.root
-_GROUP = {"name": "cpu", "provider": "local", "options": {"runtime": "namespaces"}}
+_GROUP = {
+    "name": "cpu",
+    "provider": "local",
+    "options": {"runtime": "namespaces"},
+    "idle": {"seconds": 60},
+}
 
 
 @pytest.mark.usefixtures("local_nodes")

@@ -71,6 +71,8 @@ class NodeGroupServiceServicer(object):
 
     def UpdateNodeGroup(self, request, context):
         """Replaces the settings of a node group. Changed provider settings apply only to new nodes.
+        To remove an option, the schedules, the price or a time, send the group from GetNodeGroup without
+        it. A request without the group's `create_time` is refused if it omits one of these.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,7 +43,10 @@ class NodeGroupServiceStub:
     ListNodeGroups: _grpc.UnaryUnaryMultiCallable[_node_group_pb2.ListNodeGroupsRequest, _node_group_pb2.ListNodeGroupsResponse]
     """Lists the node groups in order of their names."""
     UpdateNodeGroup: _grpc.UnaryUnaryMultiCallable[_node_group_pb2.UpdateNodeGroupRequest, _node_group_pb2.NodeGroup]
-    """Replaces the settings of a node group. Changed provider settings apply only to new nodes."""
+    """Replaces the settings of a node group. Changed provider settings apply only to new nodes.
+    To remove an option, the schedules, the price or a time, send the group from GetNodeGroup without
+    it. A request without the group's `create_time` is refused if it omits one of these.
+    """
     DeleteNodeGroup: _grpc.UnaryUnaryMultiCallable[_node_group_pb2.DeleteNodeGroupRequest, _empty_pb2.Empty]
     """Removes a node group. Fails with FAILED_PRECONDITION if it has nodes."""
 
@@ -59,7 +62,10 @@ class NodeGroupServiceAsyncStub(NodeGroupServiceStub):
     ListNodeGroups: _aio.UnaryUnaryMultiCallable[_node_group_pb2.ListNodeGroupsRequest, _node_group_pb2.ListNodeGroupsResponse]  # type: ignore[assignment]
     """Lists the node groups in order of their names."""
     UpdateNodeGroup: _aio.UnaryUnaryMultiCallable[_node_group_pb2.UpdateNodeGroupRequest, _node_group_pb2.NodeGroup]  # type: ignore[assignment]
-    """Replaces the settings of a node group. Changed provider settings apply only to new nodes."""
+    """Replaces the settings of a node group. Changed provider settings apply only to new nodes.
+    To remove an option, the schedules, the price or a time, send the group from GetNodeGroup without
+    it. A request without the group's `create_time` is refused if it omits one of these.
+    """
     DeleteNodeGroup: _aio.UnaryUnaryMultiCallable[_node_group_pb2.DeleteNodeGroupRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes a node group. Fails with FAILED_PRECONDITION if it has nodes."""
 
@@ -96,7 +102,10 @@ class NodeGroupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _node_group_pb2.UpdateNodeGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_group_pb2.NodeGroup, _abc.Awaitable[_node_group_pb2.NodeGroup]]:
-        """Replaces the settings of a node group. Changed provider settings apply only to new nodes."""
+        """Replaces the settings of a node group. Changed provider settings apply only to new nodes.
+        To remove an option, the schedules, the price or a time, send the group from GetNodeGroup without
+        it. A request without the group's `create_time` is refused if it omits one of these.
+        """
 
     @_abc_1.abstractmethod
     def DeleteNodeGroup(
