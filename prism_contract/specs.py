@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.hardening import ALL, capability_name
 from prism_contract.names import NODE_LABEL, shorten
 
 #: Prefix of the labels that make ports public.
@@ -22,8 +23,8 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
 
     Args:
         original: The spec of the original.
-        changes: The overrides. Environment variables, labels, limits, volumes, mounts and secrets
-            are merged with the original's.
+        changes: The overrides. Environment variables, labels, limits, volumes, mounts, secrets and
+            the lists that harden a sandbox are merged with the original's.
 
     Raises:
         InvalidArgumentError: The copy could write to a volume that the changes do not name.
@@ -31,6 +32,7 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     reset(original := copy.copy(original), changes.reset)
     spec = copy.copy(original)
     spec.without_memory = False  # this applied only to the original's snapshot
+    spec.seal = False  # the copy has the files already, so it is read-only at once
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
     # Protection is inherited as a default, because the changes may rule it out. Its absence is not
     # inherited, so that the project's default reaches the copies of an older snapshot.
@@ -48,11 +50,20 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     # The original's paths and secrets are normalised already, but those of the changes are not.
     paths = {_normalised(mount.path) for mount in changes.volumes}
     paths |= {_normalised(mount.path) for mount in changes.mounts}
+    paths |= {_normalised(mount.path) for mount in changes.tmpfs}
     spec.ClearField("volumes")
     spec.volumes.extend(mount for mount in original.volumes if mount.path not in paths)
     _check_shared_volumes(spec.volumes, changes)
     spec.ClearField("mounts")
     spec.mounts.extend(mount for mount in original.mounts if mount.path not in paths)
+    spec.ClearField("tmpfs")
+    spec.tmpfs.extend(mount for mount in original.tmpfs if mount.path not in paths)
+    # What the changes drop is gone, even if the original has kept it.
+    dropped = set(map(capability_name, changes.cap_drop))
+    spec.cap_add[:] = [it for it in original.cap_add if dropped.isdisjoint((it, ALL))]
+    names = {host.name for host in changes.extra_hosts}
+    spec.ClearField("extra_hosts")
+    spec.extra_hosts.extend(host for host in original.extra_hosts if host.name not in names)
     targets = {use.path or use.env or use.name for use in changes.secrets}
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)

@@ -21,6 +21,7 @@ class Capability(StrEnum):
     SHARED_LOCKS = "shared-locks"
     SECRET_FILES = "secret-files"  # noqa: S105
     DEVICES = "devices"
+    HARDENING = "hardening"
     SETUID = "setuid"
     FILE_ATTRIBUTES = "file-attributes"
     SPECIAL_FILES = "special-files"
@@ -53,6 +54,7 @@ FEATURES: Final = {
     Capability.SHARED_LOCKS: "several sandboxes that write to one volume",
     Capability.SECRET_FILES: "secrets as files",
     Capability.DEVICES: "devices",
+    Capability.HARDENING: "options such as `--read-only`, `--tmpfs`, `--cap-drop` and `--ulimit`",
     Capability.SETUID: "`sudo` and other programs with the set-user-id bit",
     Capability.FILE_ATTRIBUTES: "extended attributes and file capabilities",
     Capability.SPECIAL_FILES: "access to FIFOs and `/dev` through the file API",
@@ -70,17 +72,24 @@ FEATURES: Final = {
 
 
 def needed_capabilities(
-    *, volumes: bool, secret_files: bool, devices: bool, privileged: bool, restores: bool
+    *,
+    volumes: bool,
+    secret_files: bool,
+    devices: bool,
+    privileged: bool,
+    restores: bool,
+    hardened: bool,
 ) -> tuple[Capability, ...]:
     """Return the capabilities that a runtime needs for a sandbox with these features."""
-    if not (volumes or secret_files or devices or privileged or restores):  # nearly all sandboxes
-        return ()
+    if not (volumes or secret_files or devices or privileged or restores or hardened):
+        return ()  # nearly all sandboxes
     uses = {
         Capability.PRIVILEGED: privileged,
         Capability.VOLUMES: volumes,
         Capability.SECRET_FILES: secret_files,
         Capability.DEVICES: devices,
         Capability.STEP_FILES: restores,
+        Capability.HARDENING: hardened,
     }
     return tuple(capability for capability, is_used in uses.items() if is_used)
 

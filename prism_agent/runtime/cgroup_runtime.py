@@ -30,6 +30,7 @@ from prism_agent.network.egress import RESOLV_CONF, namespace_path
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest
+from prism_agent.runtime.hardening import hardening_settings, tmpfs_setting
 from prism_agent.runtime.id_ranges import IdRanges, OnlyRange
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.layout import (
@@ -38,7 +39,7 @@ from prism_agent.runtime.layout import (
     secret_settings,
     tree_settings,
 )
-from prism_agent.runtime.limits import limits_with_defaults
+from prism_agent.runtime.limits import limits_with_defaults, tmpfs_bytes
 from prism_agent.runtime.process_guest import SandboxLocation
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.directory import DataDirectory
@@ -184,11 +185,14 @@ class CgroupRuntime(Runtime):
         descriptors: LaunchDescriptors,
         add_layer: Callable[[MountedLayer], object],
     ) -> Iterator[str]:
-        """Mount the volumes, and yield the launcher's settings for them and the other mounts."""
+        """Mount the volumes, and yield the launcher's settings for all mounts and the hardening."""
+        spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+        yield from hardening_settings(spec, record.wanted)
         yield from self._volumes.mount_all(
-            [*disks.volumes, *disks.mounts],
+            [*disks.volumes, *disks.mounts, *spec.tmpfs],
             descriptors.add,
             lambda mount: image_settings(disks.mounted[mount.path], mount.subpath, add_layer),
+            lambda tmpfs: tmpfs_setting(tmpfs, tmpfs_bytes(limits_with_defaults(spec))),
             can_fill=record.image not in ("", HOST_IMAGE),
         )
 

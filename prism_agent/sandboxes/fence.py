@@ -25,6 +25,8 @@ _ISOLATED_FIELDS: Final = frozenset(
         "default_on_node_loss", "unprotected_reason", "priority", "node_selector", "start_command",
         "mounts", "secrets", "on_preemption", "privileged", "without_memory", "history", "parent",
         "history_output_bytes", "mark_port", "repeat_with_network", "reset", "on_idle",
+        "read_only", "seal", "tmpfs", "cap_drop", "cap_add", "no_new_privileges", "ulimits",
+        "extra_hosts", "stop_grace_period",
     }
 )  # fmt: skip
 

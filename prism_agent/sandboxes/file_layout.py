@@ -14,6 +14,7 @@ from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.runtime.base import MOUNT_POINTS as OF_RUNTIMES
+from prism_agent.sandboxes.writable_mounts import all_mounts
 from prism_contract.names import SECRETS_DIRECTORY
 
 _DEFAULT_MODES: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
@@ -44,13 +45,19 @@ def find_layout(
     def resolve(path: str) -> bytes:
         return view.real_path(os.fsencode(path))
 
+    config = image.config
+    own = all_mounts(spec, config.volumes)
     mounts = {
         resolve(it.path): (join(MOUNTS, private_mount_name(it.path).encode()), it.no_copy)
-        for it in spec.mounts
+        for it in own
         if not (it.file or it.image)
     }
     foreign = [it.path for it in spec.volumes] + [it.path for it in spec.mounts if it.image]
-    config = image.config
-    created = (*(it.path for it in spec.mounts), config.working_directory, *config.volumes)
+    created = (
+        *(it.path for it in own),
+        *(it.path for it in spec.tmpfs),
+        config.working_directory,
+        *config.volumes,
+    )
     ignored = frozenset((*_PRISM_PATHS, *map(resolve, foreign)))
     return FileLayout(Layout(_DEFAULT_MODES, mounts), ignored, frozenset(map(resolve, created)))

@@ -42,9 +42,11 @@ from prism_agent.sandboxes.monitor import SandboxMonitor, kill
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.volume_writers import VolumeWriters
+from prism_agent.sandboxes.writable_mounts import all_mounts
 from prism_agent.storage.journal import boot_id
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.errors import PrismError, SandboxGoneError
+from prism_contract.hardening import is_hardened
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_contract.threads import run_in_thread
@@ -247,7 +249,8 @@ class StartHandler:
         files = secrets.files(spec) if has_secrets else ()
         record.devices = self._choose_devices(handle)
         devices = self._dependencies.devices.edits(record.devices)
-        disks = SandboxDisks(image, own, spec.volumes, files, spec.mounts, mounted, may_resume=True)
+        mounts = all_mounts(spec, image.config.volumes)
+        disks = SandboxDisks(image, own, spec.volumes, files, mounts, mounted, may_resume=True)
         handle.failed_read = None
         with tracing.span("launch"):
             async with (
@@ -397,6 +400,7 @@ def _needs_of(encoded_spec: bytes, has_networks: bool) -> tuple[Capability, ...]
         devices=bool(spec.devices),
         privileged=spec.privileged,
         restores=spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE,
+        hardened=is_hardened(spec),
     )
     if spec.network.HasField("private") and has_networks:
         needs += (Capability.PRIVATE_NETWORKS,)

@@ -19,6 +19,7 @@ from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
+from prism_contract.limits import GRACE_S_DEFAULT
 from prism_contract.threads import run_in_thread
 
 #: The fraction of the grace period that the lists for the last step may take.
@@ -52,7 +53,8 @@ class StopHandler:
             return
         # Set now and not in `_stop`: a `ShortenGrace` may follow before that runs.
         now_s = asyncio.get_running_loop().time()
-        grace = handle.grace = GracePeriod(action.grace_s, now_s + action.grace_s)
+        grace_s = _length_s(handle, action.grace_s)
+        grace = handle.grace = GracePeriod(grace_s, now_s + grace_s)
         history = self._histories.find(action.sandbox_id)
         if history and grace.length_s and handle.running and history.writer.has_unread_files():
             grace.has_begun = False
@@ -69,8 +71,9 @@ class StopHandler:
         """Shorten the grace period of a stop in progress; never extend it."""
         handle = self._state.handles.get(action.sandbox_id)
         if handle is not None and (grace := handle.grace) is not None:
-            deadline = asyncio.get_running_loop().time() + action.grace_s
-            grace.length_s = min(grace.length_s, action.grace_s)
+            grace_s = _length_s(handle, action.grace_s)
+            deadline = asyncio.get_running_loop().time() + grace_s
+            grace.length_s = min(grace.length_s, grace_s)
             if grace.has_begun or not grace.length_s:
                 grace.kill_at_s = min(grace.kill_at_s, deadline)
             grace.shortened.set()
@@ -153,7 +156,7 @@ class StopHandler:
             record.phase_time_s = time.time()
             record.reason = record.message = ""
             state.journal.write(record)
-        grace_s = record.wanted.grace_s
+        grace_s = _length_s(handle, record.wanted.grace_s)
         grace = GracePeriod(grace_s, asyncio.get_running_loop().time() + grace_s)
         await self._terminate(handle, grace, lists_losses=False)
         if (runtime := state.runtimes.get(record.runtime)) is not None:
@@ -249,3 +252,10 @@ class StopHandler:
                 shortened.cancel()
             for task in ending:
                 task.cancel()
+
+
+def _length_s(handle: SandboxHandle, assigned_s: float) -> float:
+    """Return the length of a grace period. The sandbox's own takes the place of the default."""
+    if assigned_s == GRACE_S_DEFAULT and handle.spec.HasField("stop_grace_period"):
+        return handle.spec.stop_grace_period.ToMilliseconds() / 1000
+    return assigned_s

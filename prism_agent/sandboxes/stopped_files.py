@@ -22,6 +22,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
+from prism_agent.sandboxes.writable_mounts import all_mounts
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner
 from prism_contract.origins import CLUSTER_FAULTS
@@ -167,5 +168,6 @@ class StoppedFiles:
         await self._dependencies.mounted.pull(handle, lambda _: None)  # it may have moved here
         if (mounted := self._dependencies.mounted.find(handle)) is None:
             raise StartError("an image that it mounts was removed from this node")
-        disks = SandboxDisks(image, disk, handle.spec.volumes, (), handle.spec.mounts, mounted)
+        mounts = all_mounts(handle.spec, image.config.volumes)
+        disks = SandboxDisks(image, disk, handle.spec.volumes, (), mounts, mounted)
         return RunningSandbox(await runtime.start(record, spec, disks, NO_EDITS), image.config)

@@ -16,6 +16,7 @@ from prism_cli.terminal.quantities import format_bytes, format_cpu, format_durat
 from prism_client.aio.regions import describe_unreachable
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
+from prism_client.hardening import describe_hardening
 from prism_client.quantities import PRIORITIES
 from prism_client.spec_texts import describe_mount, describe_network, describe_secret
 from prism_contract.image_names import forked_from
@@ -161,6 +162,7 @@ def info_rows(
         lines += titled_lines(title, (f"{key}={_value(pairs[key])}" for key in sorted(pairs)))
     lines += titled_lines("Volumes", map(describe_mount, spec.volumes))
     lines += titled_lines("Mounts", map(describe_mount, spec.mounts))
+    lines += titled_lines("Hardening", describe_hardening(spec))
     for position, use in enumerate(spec.secrets):
         hosts = f" (only for {', '.join(use.hosts)})" if use.hosts else ""
         lines.append(("" if position else "Secrets", describe_secret(use) + hosts))

@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, TypedDict, TypeVar
 from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.hardening import parse_extra_host, parse_tmpfs, parse_ulimit
 from prism_client.hints import hint_for
 from prism_client.ports import WAKE, check_port, public_labels
 from prism_client.quantities import (
@@ -71,6 +72,15 @@ class StageOptions(TypedDict, total=False):
     wait_for_node: bool
     runtime: str
     privileged: bool
+    read_only: bool | Literal["seal"]
+    tmpfs: Sequence[str]
+    cap_drop: Sequence[str]
+    cap_add: Sequence[str]
+    no_new_privileges: bool
+    ulimits: Sequence[str]
+    shm_size: int | str
+    extra_hosts: Sequence[str]
+    stop_grace_period: float | str
     volumes: Mapping[str, str]
     mounts: Sequence[str]
     node_selector: Mapping[str, str]
@@ -143,6 +153,17 @@ class SandboxOptions(StageOptions, total=False):
         privileged: Give root in the sandbox full privileges over the kernel, for Docker, systemd,
             mounts or FUSE. The sandbox then runs as a virtual machine with its own kernel. It never
             gets privileges on its node.
+        read_only: Commands and file calls cannot change the root file system. Mounts stay writable.
+            With "seal" it is read-only after `restart`, so copy files into it first.
+        tmpfs: File systems in memory, as Docker writes them: ["/run", "/tmp:size=64m,exec"].
+        cap_drop: Capabilities of Linux that no command gets: ["NET_RAW"], or ["ALL"].
+        cap_add: Capabilities that commands keep in spite of `cap_drop`.
+        no_new_privileges: Programs such as `sudo` gain no privileges.
+        ulimits: Resource limits of each command, as NAME=SOFT[:HARD]: ["nofile=1024:4096"].
+        shm_size: Size of /dev/shm, in the format of `memory`. Default: half of `memory`.
+        extra_hosts: Further lines of /etc/hosts, as NAME:ADDRESS: ["db:10.0.0.5"].
+        stop_grace_period: Time between SIGTERM and SIGKILL when the sandbox is stopped or deleted.
+            Default: 5 s.
         volumes: Volumes by name, with their paths in the sandbox: {"data": "/data", "models":
             "/models:ro"}. With ":ro" the sandbox can only read. Missing volumes are created.
             An empty one gets the files that the image has at the path, unless you add ":nocopy".
@@ -207,6 +228,7 @@ _OPTION_OF_FIELD: Final = {
     "limits.output_bytes_per_second": "output_rate",
     "limits.reserved_cpu_millicores": "reserved_cpu",
     "limits.reserved_memory_bytes": "reserved_memory",
+    "limits.shared_memory_bytes": "shm_size",
     "history_output_bytes": "history_output",
     "network.allow": "allow",
     "network.allow_dns": "allow_dns",
@@ -226,7 +248,7 @@ _DEFAULTS: Final[dict[str, list[object]]] = {
     "on_preemption": ["keep"], "priority": [0, "normal"],
     "privileged": [False], "start_command": [False], "wake_on_request": [False],
     "allow": [[], ()], "allow_dns": [[], ()], "network": ["none"], "repeat_with_network": [False],
-    "model": [""],
+    "model": [""], "read_only": [False], "no_new_privileges": [False],
 }  # fmt: skip
 
 
@@ -402,6 +424,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
             output_bytes_per_second=_output_rate(options.get("output_rate")),
             reserved_cpu_millicores=to_millicores("reserved_cpu", options.get("reserved_cpu")),
             reserved_memory_bytes=to_bytes("reserved_memory", options.get("reserved_memory")),
+            shared_memory_bytes=to_bytes("shm_size", options.get("shm_size")),
         ),
         env=check_texts("env", options.get("env")),
         labels={
@@ -435,6 +458,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         devices=_check_numbers("devices", options.get("devices", {})),
         start_command=_start_command(options),
     )
+    spec.MergeFrom(_hardening(options))
     apply_environment(spec)
     if node := options.get("node"):
         spec.node_selector[NODE_LABEL] = node
@@ -446,6 +470,32 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         wait_for_quota=options.get("wait_for_quota", False),
         wait_for_node=options.get("wait_for_node", False),
         near=options.get("near", ""),
+    )
+
+
+def _hardening(options: SandboxOptions) -> pb.SandboxSpec:
+    """Return a spec with only the options that harden a sandbox."""
+    read_only = options.get("read_only", False)
+    if read_only not in (True, False, "seal"):
+        raise TypeError(f'read_only: {read_only!r} must be True, False or "seal"')
+    grace = options.get("stop_grace_period")
+    grace_s = None if grace is None else to_seconds("stop_grace_period", grace)
+
+    def texts(name: str) -> list[str]:
+        given: Any = options.get(name, ())
+        check_list(name, given)
+        return [check_text(name, it) for it in given]
+
+    return pb.SandboxSpec(
+        read_only=bool(read_only),
+        seal=read_only == "seal",
+        tmpfs=map(parse_tmpfs, texts("tmpfs")),
+        cap_drop=texts("cap_drop"),
+        cap_add=texts("cap_add"),
+        no_new_privileges=options.get("no_new_privileges", False),
+        ulimits=map(parse_ulimit, texts("ulimits")),
+        extra_hosts=map(parse_extra_host, texts("extra_hosts")),
+        stop_grace_period=to_duration(grace_s),
     )
 
 

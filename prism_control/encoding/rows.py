@@ -269,6 +269,9 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
         proto.expire_time.FromMilliseconds(row.expire_ms)
     if row.grace_ms:
         proto.grace_period.FromMilliseconds(row.grace_ms)
+    elif row.desired is DesiredState.DELETED and row.spec.is_hardened:
+        # A forced delete must not wait for the sandbox's own grace period.
+        proto.grace_period.FromMilliseconds(1)
     if row.saved is not None:
         proto.resumes = True
     if row.desired is DesiredState.STOPPED and is_recovering_from_history(row):

@@ -146,6 +146,7 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
         devices=bool(spec.devices),
         privileged=spec.privileged,
         restores=spec.on_node_loss is OnNodeLoss.RESTORE,
+        hardened=spec.is_hardened,
     )
     # This runs for each placement, and keywords make the call 50% slower.
     return Shape(

@@ -213,6 +213,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
         lost_programs: The `SavedRow.programs` of `image_object`, unless they are resumed.
         unprotected_reason: Why it is not restorable, although that is the default.
         model: As in prism.sandbox.v1.SandboxSpec. It needs a node that offers networks.
+        is_hardened: Whether `for_agent` has options that need the runtime capability `hardening`.
     """
 
     image: str
@@ -246,6 +247,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     lost_programs: tuple[str, ...] = ()
     unprotected_reason: str = ""
     model: str = ""
+    is_hardened: bool = False
 
     @property
     def reschedules(self) -> bool:

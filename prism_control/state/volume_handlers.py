@@ -286,6 +286,7 @@ def _placement_requirements(spec: Spec) -> Spec:
         devices=spec.devices,
         egress=Egress() if needs_network(spec) else None,
         privileged=spec.privileged,
+        is_hardened=spec.is_hardened,
     )
 
 

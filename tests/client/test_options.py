@@ -22,6 +22,8 @@ from prism_contract.specs import inherit
 OF_COMPOSE = {
     *("env", "cpu", "memory", "processes", "labels", "volumes", "mounts"),  # as Docker calls them
     *("reserved_cpu", "reserved_memory", "privileged"),
+    *("read_only", "tmpfs", "cap_drop", "cap_add", "no_new_privileges", "ulimits", "shm_size"),
+    *("extra_hosts", "stop_grace_period"),
     *("name", "ttl", "idle_timeout"),  # of the whole project
     *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
     *("ready_check", "ready_timeout"),  # services have `healthcheck`
@@ -68,9 +70,19 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "ready_check": 8000,
         "ready_timeout": 5,
         "stateless": True,
+        "read_only": True,
+        "tmpfs": ["/t:size=1m"],
+        "cap_drop": ["ALL"],
+        "cap_add": ["CHOWN"],
+        "no_new_privileges": True,
+        "ulimits": ["nofile=7:9"],
+        "shm_size": "1Mi",
+        "extra_hosts": ["db:10.0.0.5"],
+        "stop_grace_period": 40,
     }
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
-    not_options = ("parent", "default_on_node_loss", "unprotected_reason")
+    assert options.make_request("a", {"read_only": "seal"}).spec.seal
+    not_options = ("parent", "default_on_node_loss", "unprotected_reason", "seal")
     assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - len(not_options)
     # Its default fits all programs, and nobody has asked for another value.
     spec.limits.open_files_max = 1

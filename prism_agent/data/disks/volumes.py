@@ -87,9 +87,10 @@ class Volumes:
 
     def mount_all(
         self,
-        mounts: Iterable[sandbox_pb2.VolumeMount | sandbox_pb2.Mount],
+        mounts: Iterable[sandbox_pb2.VolumeMount | sandbox_pb2.Mount | sandbox_pb2.Tmpfs],
         pass_descriptor: Callable[[int], int],
         image_settings: Callable[[sandbox_pb2.Mount], Iterable[str]],
+        tmpfs_setting: Callable[[sandbox_pb2.Tmpfs], str],
         *,
         can_fill: bool,
     ) -> Iterator[str]:
@@ -99,6 +100,7 @@ class Volumes:
             mounts: The volumes, and its other mounts.
             pass_descriptor: Passes a descriptor to the launcher, and returns its number there.
             image_settings: Returns the settings for the mount of an image, without its path.
+            tmpfs_setting: The same for a tmpfs.
             can_fill: Whether empty volumes get the files of the image.
 
         Raises:
@@ -114,6 +116,9 @@ class Volumes:
             if isinstance(mount, sandbox_pb2.VolumeMount):
                 number = pass_descriptor(self._mount_any(mount))
                 yield f"{'read-only-' if mount.read_only else ''}volume={number}"
+            elif isinstance(mount, sandbox_pb2.Tmpfs):
+                yield from (tmpfs_setting(mount), f"volume-at={mount.path}")
+                continue
             elif mount.image:
                 yield from (*image_settings(mount), f"volume-at={mount.path}")
                 continue

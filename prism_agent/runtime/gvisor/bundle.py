@@ -7,16 +7,13 @@ from typing import Any, Final
 
 from prism_agent.runtime.id_ranges import ids_of_sandbox
 from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
+from prism_contract.hardening import DEFAULT_CAPABILITIES
 
 #: Where the launcher mounts the root file system and the files that runsc needs
 #: (guest/supervisor/src/launcher/create.h).
 STAGE: Final = "/tmp"  # noqa: S108
 #: The capabilities that Docker gives to a container, as in guest/supervisor/src/launcher/create.c.
-CAPABILITIES: Final = (
-    "CAP_AUDIT_WRITE", "CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_KILL",
-    "CAP_MKNOD", "CAP_NET_BIND_SERVICE", "CAP_NET_RAW", "CAP_SETFCAP", "CAP_SETGID", "CAP_SETPCAP",
-    "CAP_SETUID", "CAP_SYS_CHROOT",
-)  # fmt: skip
+CAPABILITIES: Final = tuple(f"CAP_{name}" for name in sorted(DEFAULT_CAPABILITIES))
 #: Only the supervisor has this capability. After it has hidden its own mounts, it removes the
 #: capability from its bounding set, so that no program that it starts gets it.
 _MOUNT_CAPABILITY: Final = "CAP_SYS_ADMIN"
@@ -38,6 +35,9 @@ class BundleSettings:
         read_only: The mounted paths that are read-only. `guest/supervisor/src/gvisor.c` reads both
             lists.
         images: The paths of mounted images. The directories above them cannot be renamed.
+        no_exec: The mounted paths whose files cannot be executed.
+        restrictions: The text for `guest/supervisor/src/restrictions.h`.
+        locked_memory_max: The supervisor's limit of locked memory, which it cannot raise itself.
     """
 
     hostname: str
@@ -47,6 +47,10 @@ class BundleSettings:
     mounted: tuple[str, ...] = ()
     read_only: tuple[str, ...] = ()
     images: tuple[str, ...] = ()
+    no_exec: tuple[str, ...] = ()
+    has_read_only_root: bool = False
+    restrictions: str | None = None
+    locked_memory_max: int | None = None
 
 
 def write_bundle(directory: Path, settings: BundleSettings) -> None:
@@ -74,10 +78,13 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
     image_parents = {str(parent) for path in settings.images for parent in Path(path).parents[:-1]}
     capabilities = [*CAPABILITIES, _MOUNT_CAPABILITY]
     shared_memory = [f"size={settings.shared_memory_bytes}", "mode=1777", "nosuid", "nodev"]
+    rlimits = []
+    if (locked := settings.locked_memory_max) is not None:
+        rlimits.append({"type": "RLIMIT_MEMLOCK", "soft": locked, "hard": locked})
     return {
         "ociVersion": "1.0.0",
         "hostname": settings.hostname,
-        "root": {"path": f"{STAGE}/root", "readonly": False},
+        "root": {"path": f"{STAGE}/root", "readonly": settings.has_read_only_root},
         "process": {
             "args": list(settings.arguments),
             "cwd": "/",
@@ -85,7 +92,10 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
                 *(f"MOUNT_{number}={path}" for number, path in enumerate(settings.mounted)),
                 *(f"READ_ONLY_{number}={path}" for number, path in enumerate(settings.read_only)),
                 *(f"HELD_{number}={path}" for number, path in enumerate(sorted(image_parents))),
+                *(f"NO_EXEC_{number}={path}" for number, path in enumerate(settings.no_exec)),
+                *([f"RESTRICTIONS={settings.restrictions}"] if settings.restrictions else []),
             ],
+            "rlimits": rlimits,
             "user": {"uid": 0, "gid": 0},
             "noNewPrivileges": False,
             "oomScoreAdj": _OOM_SCORE,

@@ -34,6 +34,7 @@ from prism_agent.linux.mounts import ensure_tmpfs, resize_tmpfs, unmount
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
 from prism_agent.paths import SUPERVISOR
+from prism_agent.runtime import hardening
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.cgroup_runtime import START_LOG, CgroupRuntime
 from prism_agent.runtime.guest import Guest, Usage
@@ -144,6 +145,7 @@ class GvisorRuntime(CgroupRuntime):
             Capability.VOLUMES,
             Capability.READ_ONLY_FILL,
             Capability.SECRET_FILES,
+            Capability.HARDENING,
             Capability.LIMITS,
             Capability.PAUSE,
             Capability.PAUSED_FILES,
@@ -238,6 +240,10 @@ class GvisorRuntime(CgroupRuntime):
         # start.
         mounted = [it.path for it in disks.mounts if not it.file]
         mounted += (it.path for it in disks.volumes)
+        own = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+        mounted += (it.path for it in own.tmpfs)
+        read_only = [*disks.mounted, *(it.path for it in disks.volumes if it.read_only)]
+        read_only += (it.path for it in own.tmpfs if it.read_only)
         gvisor_bundle.write_bundle(
             directory / "bundle",
             gvisor_bundle.BundleSettings(
@@ -246,8 +252,12 @@ class GvisorRuntime(CgroupRuntime):
                 shared_memory_bytes=shared_memory_bytes(limits),
                 arguments=self._arguments(record, limits),
                 mounted=tuple(sorted(mounted)),
-                read_only=(*disks.mounted, *(it.path for it in disks.volumes if it.read_only)),
+                read_only=tuple(read_only),
                 images=tuple(disks.mounted),
+                no_exec=tuple(it.path for it in own.tmpfs if not it.executable),
+                has_read_only_root=hardening.has_read_only_root(own, record.wanted),
+                restrictions=hardening.restrictions(own),
+                locked_memory_max=hardening.locked_memory_max(own),
             ),
         )
         meminfo = gvisor_bundle.meminfo(limits.memory_bytes)

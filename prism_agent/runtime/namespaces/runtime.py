@@ -113,6 +113,7 @@ class NamespaceRuntime(CgroupRuntime):
             Capability.READ_ONLY_FILL,
             Capability.SHARED_LOCKS,
             Capability.SECRET_FILES,
+            Capability.HARDENING,
             Capability.DEVICES,
             Capability.SETUID,
             Capability.FILE_ATTRIBUTES,

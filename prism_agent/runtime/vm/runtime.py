@@ -100,6 +100,7 @@ class VmRuntime(CgroupRuntime):
             Capability.STEP_FILES,
             Capability.VOLUMES,
             Capability.SECRET_FILES,
+            Capability.HARDENING,
             Capability.SETUID,
             Capability.FILE_ATTRIBUTES,
             Capability.SPECIAL_FILES,
@@ -381,6 +382,8 @@ class VmRuntime(CgroupRuntime):
         launch.add_image(disks.image)
         launch.add_mounts(list(self._mount_settings(record, disks, descriptors, launch.add_layer)))
         launch.add_secrets(disks.secrets)
+        if limits.shared_memory_bytes:  # a saved machine keeps its size, so it is in the digest
+            launch.guest_settings.append(f"shm={limits.shared_memory_bytes}")
         machine = SavedMachine(
             machine=self._machine,
             disk_bytes=hardware.disk_bytes,
@@ -391,7 +394,9 @@ class VmRuntime(CgroupRuntime):
             mounts=launch.digest_mounts(disks.image, disks.mounted.values()),
         )
         if saved and (saved.mounts != machine.mounts or not launch.can_be_saved):
-            raise saving.cannot_resume("it had other volumes, mounts or secrets as files")
+            raise saving.cannot_resume(
+                "it had other volumes, mounts, hardening or secrets as files"
+            )
         if saved and saved.has_network != machine.has_network:
             raise saving.cannot_resume("it had no network")
         RuntimeState(record).machine = (

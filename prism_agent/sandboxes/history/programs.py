@@ -33,8 +33,10 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.texts import Programs, is_script, program_name, read_output
 from prism_agent.sandboxes.state import AgentState
+from prism_agent.sandboxes.writable_mounts import all_mounts
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.keep_alive import only_keeps_alive
+from prism_contract.names import SECRETS_DIRECTORY
 from prism_contract.numerals import parse_integer
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
@@ -205,14 +207,33 @@ async def _update_memory_files(handle: SandboxHandle, runtimes: Mapping[str, Run
         began_s = time.monotonic()
         names = await _list_memory_files(handle, runtimes)
         if names is not None and began_s >= handle.memory_files_listed_s:
-            handle.memory_files = tuple(f"{_SHARED_MEMORY}/{it}" for it in names)
+            handle.memory_files = tuple(names)
             handle.memory_files_listed_s = began_s
 
 
 async def _list_memory_files(
     handle: SandboxHandle, runtimes: Mapping[str, Runtime]
 ) -> list[str] | None:
-    """Return some names in /dev/shm, which no step has. None if they cannot be listed now."""
+    """Return some paths in /dev/shm and in each tmpfs, which no step has. None if unknown."""
+    shared = await _list_shared_memory(handle, runtimes)
+    if shared is None or handle.running is None:
+        return None
+    names = [f"{_SHARED_MEMORY}/{name}" for name in shared]
+    mount_points = [it.path for it in all_mounts(handle.spec, handle.running.config.volumes)]
+    mount_points += (it.path for it in handle.spec.tmpfs)
+    if any(use.path for use in handle.spec.secrets):
+        mount_points.append(SECRETS_DIRECTORY)
+    for tmpfs in handle.spec.tmpfs:
+        if (found := await _list_names(handle, tmpfs.path)) is None:
+            return None
+        paths = (f"{tmpfs.path}/{name}" for name in found)
+        names += (path for path in paths if path not in mount_points)
+    return names[:_ORPHANS_MAX]
+
+
+async def _list_shared_memory(
+    handle: SandboxHandle, runtimes: Mapping[str, Runtime]
+) -> list[str] | None:
     if handle.running is None:
         return None
     capabilities = runtimes[handle.record.runtime].capabilities
@@ -221,18 +242,24 @@ async def _list_memory_files(
     if Capability.PROGRAMS in capabilities and Capability.SPECIAL_FILES not in capabilities:
         data, is_whole = await _run_lister(handle.execs, _MEMORY_LIST_S, _SHARED_MEMORY)
         return data.decode(errors="replace").split("\0")[:-1][:_ORPHANS_MAX] if is_whole else None
+    return await _list_names(handle, _SHARED_MEMORY)
+
+
+async def _list_names(handle: SandboxHandle, directory: str) -> list[str] | None:
+    if handle.running is None:
+        return None
     try:
         files = handle.running.guest.open_files(FileAccess())
         try:
             async with asyncio.timeout(_MEMORY_LIST_S):
-                found = await files.list_directory(_SHARED_MEMORY, False)
+                found = await files.list_directory(directory, False)
         finally:
             files.end()
     except NotFoundError:
         return []
     except (PrismError, OSError):  # includes TimeoutError
         return None
-    return [it.path.rpartition("/")[2] for it in found[:_ORPHANS_MAX]]
+    return [it.path.rpartition("/")[2] for it in found]
 
 
 async def _update_orphans(handle: SandboxHandle, agents: Agents | None = None) -> None:

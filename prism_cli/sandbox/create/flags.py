@@ -17,6 +17,7 @@ from prism_cli.option_kinds import cpu_option, node_option, size_option, time_op
 from prism_cli.sandbox import options
 from prism_cli.terminal import quantities
 from prism_client.aio.options import parse_ready_check, reset_fields
+from prism_client.hardening import parse_extra_host, parse_tmpfs, parse_ulimit
 from prism_client.ports import WAKE, public_labels
 from prism_client.spec_texts import parse_mount, parse_secret, parse_volume
 from prism_contract.names import NODE_LABEL, shorten
@@ -334,6 +335,115 @@ FLAGS: Final = (
             ),
         ],
         default=False,
+    ),
+    Flag(
+        "read_only",
+        "spec.read_only",
+        Annotated[
+            bool,
+            typer.Option(
+                "--read-only",
+                help="Make the root file system read-only. Mounts stay writable.",
+            ),
+        ],
+        default=False,
+    ),
+    Flag(
+        "tmpfs",
+        "spec.tmpfs",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--tmpfs",
+                metavar="PATH[:OPTIONS]",
+                help="Mount a file system in memory, such as /tmp:size=64m,exec; repeatable.",
+            ),
+        ],
+        convert=lambda texts: list(map(parse_tmpfs, texts)),
+    ),
+    Flag(
+        "cap_drop",
+        "spec.cap_drop",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--cap-drop",
+                metavar="NAME",
+                help="Take a capability of Linux, or ALL, from all commands; repeatable.",
+            ),
+        ],
+    ),
+    Flag(
+        "cap_add",
+        "spec.cap_add",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--cap-add",
+                metavar="NAME",
+                help="Keep a capability in spite of --cap-drop; repeatable.",
+            ),
+        ],
+    ),
+    Flag(
+        "no_new_privileges",
+        "spec.no_new_privileges",
+        Annotated[
+            bool,
+            typer.Option(
+                "--no-new-privileges",
+                help="Programs such as sudo gain no privileges.",
+            ),
+        ],
+        default=False,
+    ),
+    Flag(
+        "ulimit",
+        "spec.ulimits",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--ulimit",
+                metavar="NAME=SOFT[:HARD]",
+                help="Resource limit of each command, such as nofile=1024:4096; repeatable.",
+            ),
+        ],
+        convert=lambda texts: list(map(parse_ulimit, texts)),
+        plural="ulimits",
+    ),
+    Flag(
+        "add_host",
+        "spec.extra_hosts",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--add-host",
+                metavar="NAME:ADDRESS",
+                help="Add a line to /etc/hosts; repeatable.",
+            ),
+        ],
+        convert=lambda texts: list(map(parse_extra_host, texts)),
+        plural="extra_hosts",
+    ),
+    Flag(
+        "shm_size",
+        "spec.limits.shared_memory_bytes",
+        Annotated[
+            int | None, size_option("--shm-size", "Size of /dev/shm.  [default: half of --memory]")
+        ],
+    ),
+    Flag(
+        "stop_grace_period",
+        "spec.stop_grace_period",
+        Annotated[
+            float | None,
+            time_option(
+                "--stop-grace-period",
+                "Time for the processes to end at a stop or a delete.  [default: 5s]",
+                may_be_zero=True,
+            ),
+        ],
+        in_run=False,
     ),
     Flag(
         "network",

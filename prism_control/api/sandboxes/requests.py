@@ -46,6 +46,8 @@ _SPECS_MAX: Final = 64
 _RESTORE_HISTORY_MS: Final = 3_600_000
 #: The first command version whose control nodes know `on_idle`.
 _ON_IDLE_VERSION: Final = 3
+#: The same for `Spec.is_hardened`.
+_HARDENING_VERSION: Final = 3
 _CHANGES_OF_STATE: Final = (
     commands.RestoreSandbox,
     commands.StartSandbox,
@@ -124,6 +126,12 @@ def _complete_spec(
             "spec.on_idle: not all control nodes have reported a release with this option: finish "
             "the upgrade first",
             field="spec.on_idle",
+        )
+    if spec.is_hardened and machine is not None and machine.command_version < _HARDENING_VERSION:
+        raise WrongStateError(
+            "spec: not all control nodes have reported a release with options such as read_only, "
+            "tmpfs and cap_drop: finish the upgrade first",
+            field="spec",
         )
     if project and spec.private is not None:
         private = replace(spec.private, name=full_name(spec.private.name))
@@ -347,14 +355,20 @@ def stop_command(request: sandbox_pb2.StopSandboxRequest) -> commands.StopSandbo
         request_id=request.request_id,
         fingerprint=validation.fingerprint(request),
         sandbox=request.sandbox,
-        grace_ms=validation.parse_duration_ms(
-            request.grace_period if request.HasField("grace_period") else None,
-            "grace_period",
-            limits.GRACE_S_DEFAULT,
-            limits.GRACE_S_MAX,
-        ),
+        grace_ms=_grace_ms(request),
         project=current_project(),
     )
+
+
+def _grace_ms(request: sandbox_pb2.StopSandboxRequest) -> int:
+    default_ms = int(limits.GRACE_S_DEFAULT * 1000)
+    if not request.HasField("grace_period"):
+        return default_ms
+    given_ms = validation.parse_duration_ms(
+        request.grace_period, "grace_period", 0, limits.GRACE_S_MAX
+    )
+    # For an agent, both of these values mean the sandbox's own `stop_grace_period`.
+    return given_ms + 1 if given_ms in (0, default_ms) else given_ms
 
 
 def start_command(request: sandbox_pb2.StartSandboxRequest) -> commands.StartSandbox:

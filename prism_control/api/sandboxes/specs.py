@@ -13,8 +13,10 @@ from prism_contract import limits, names
 from prism_contract.downloads import Mode, parse_downloads
 from prism_contract.egress import RULES_MAX
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.hardening import is_hardened
 from prism_contract.image_names import parse_image, snapshot_name
 from prism_contract.model_urls import parse_model_url
+from prism_control.api.sandboxes.hardening import check_hardening, check_tmpfs
 from prism_control.api.sandboxes.network import parse_network, parse_private_network
 from prism_control.api.secrets import parse_secrets
 from prism_control.calls.validation import check_count, fingerprint, format_size, parse_duration_ms
@@ -45,6 +47,8 @@ _PATH_LENGTH_MAX: Final = 1024
 _MOUNT_DEPTH_MAX: Final = 32
 #: Directories whose file systems belong to the kernel.
 _KERNEL_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
+#: The limits that no update can change.
+_FIXED_LIMITS: Final = ("open_files_max", "output_bytes_per_second", "shared_memory_bytes")
 
 
 def check_spec_size(size: int) -> None:
@@ -98,15 +102,15 @@ def parse_new_limits(requested: sandbox_pb2.Limits) -> dict[str, int]:
             "limits.open_files_max: cannot change, because each process gets it when it starts",
             field="limits.open_files_max",
         )
-    if requested.output_bytes_per_second:
-        raise InvalidArgumentError(
-            "limits.output_bytes_per_second: cannot change after the sandbox is created",
-            field="limits.output_bytes_per_second",
-        )
+    for name in _FIXED_LIMITS:
+        if getattr(requested, name):
+            raise InvalidArgumentError(
+                f"limits.{name}: cannot change after the sandbox is created", field=f"limits.{name}"
+            )
     return {
         name: _amount(name, getattr(requested, name), 0, minimum, maximum, "limits.")
         for name, (minimum, maximum) in _RANGES.items()
-        if name not in ("open_files_max", "output_bytes_per_second")
+        if name not in _FIXED_LIMITS
     }
 
 
@@ -201,6 +205,7 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         history_ms=_history_ms(proto),
         image_mounts=_parse_image_mounts(proto, "spec.mounts"),
         model=_check_model(proto),
+        is_hardened=is_hardened(proto),
     )
 
 
@@ -236,10 +241,11 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
     A field that is neither here nor in `_convert_spec` does not reach the agent.
     """
     idle_timeout = proto.idle_timeout if proto.HasField("idle_timeout") else None
-    return sandbox_pb2.SandboxSpec(
+    checked = sandbox_pb2.SandboxSpec(
         limits=sandbox_pb2.Limits(
             open_files_max=_limit("open_files_max", proto.limits, limits.OPEN_FILES_DEFAULT),
             output_bytes_per_second=_limit("output_bytes_per_second", proto.limits, 0),
+            shared_memory_bytes=_limit("shared_memory_bytes", proto.limits, 0),
         ),
         env=names.validate_env(proto.env, "spec.env"),
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
@@ -250,8 +256,11 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         mark_port=_amount("mark_port", proto.mark_port, 0, 1, 65_535, "spec."),
         repeat_with_network=proto.repeat_with_network,
         mounts=_check_mounts(proto, "spec.mounts"),
+        tmpfs=[check_tmpfs(it, _parse_path(it.path, "spec.tmpfs")) for it in proto.tmpfs],
         without_memory=proto.without_memory,
     )
+    checked.MergeFrom(check_hardening(proto))
+    return checked
 
 
 def _check_on_idle(proto: sandbox_pb2.SandboxSpec) -> "sandbox_pb2.OnIdle.ValueType":
@@ -272,17 +281,24 @@ def _check_history_output(proto: sandbox_pb2.SandboxSpec) -> int | None:
 
 
 def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb2.Mount]:
-    if len(proto.mounts) > limits.MOUNTS_MAX:
+    if (count := len(proto.mounts) + len(proto.tmpfs)) > limits.MOUNTS_MAX:
         raise InvalidArgumentError(
-            f"{field}: {len(proto.mounts)} mounts; use at most {limits.MOUNTS_MAX}", field=field
+            f"{field}: {count} mounts; use at most {limits.MOUNTS_MAX}", field=field
         )
     used_paths = {each.path for each in parse_volumes(proto.volumes, "spec.volumes")}
-    mounts = []
-    for each in proto.mounts:
-        path = _parse_path(each.path, field)
+
+    def take_path(given: str, field: str) -> str:
+        path = _parse_path(given, field)
         if path in used_paths:
             raise InvalidArgumentError(f"{field}: {path} is mounted twice", field=field)
         used_paths.add(path)
+        return path
+
+    for tmpfs in proto.tmpfs:
+        take_path(tmpfs.path, "spec.tmpfs")
+    mounts = []
+    for each in proto.mounts:
+        path = take_path(each.path, field)
         if each.image:
             continue
         if each.subpath or each.digest:
@@ -435,6 +451,7 @@ _RANGES: Final = {
     "output_bytes_per_second": (
         limits.OUTPUT_BYTES_PER_SECOND_MIN, limits.OUTPUT_BYTES_PER_SECOND_MAX
     ),
+    "shared_memory_bytes": (1, limits.MEMORY_BYTES_MAX),
     # The limit of the same sandbox is the real maximum.
     "reserved_cpu_millicores": (1, limits.CPU_MILLICORES_MAX),
     "reserved_memory_bytes": (1, limits.MEMORY_BYTES_MAX),

@@ -97,7 +97,9 @@ class Step(NamedTuple):
     def for_node(self, machine: Machine, node: NodeRow) -> steps_pb2.StepFiles:
         """Return what a node needs to read the step's files."""
         spec = _spec_of(self.history)
-        spec = sandbox_pb2.SandboxSpec(mounts=spec.mounts, volumes=spec.volumes)
+        spec = sandbox_pb2.SandboxSpec(
+            mounts=spec.mounts, volumes=spec.volumes, tmpfs=spec.tmpfs, read_only=spec.read_only
+        )
         files = steps_pb2.StepFiles(
             log=log_proto(self.log, node.id),
             stream=self.stream.id,

@@ -43,5 +43,9 @@ async def fails(sandbox: AsyncSandbox, call: Awaitable[Any], text: str) -> Sandb
 async def files_in_memory_are_named(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     await sandbox.exec("touch /dev/shm/cache")
+    hardened = await lab.create(read_only=True, tmpfs=["/run"])
+    await hardened.exec("touch /run/lock", check=True)
     await fault()
     await fails(sandbox, sandbox.exec("true"), "are gone: `/dev/shm/cache`")
+    await fails(hardened, hardened.exec("true"), "are gone: `/run/lock`(?!,)")
+    assert "Read-only file system" in (await hardened.exec("touch /new")).stderr

@@ -82,11 +82,13 @@ static int mount_each(const char *prefix, const char *target, unsigned long flag
  * rename such a directory and put other files in its place, and it would keep new pipes of a
  * read-only mount in its own memory. So each host mount becomes a mount inside gVisor too. A new
  * mount inherits the flags of its parent mount, so the read-only flags are set last.
- * gVisor does not see the host's nosuid flag either. */
+ * gVisor does not see the host's flags nosuid and noexec either. */
 static int repeat_mounts(void)
 {
     unsigned long remount = MS_REMOUNT | MS_BIND | MS_NOSUID;
     if (mount_each("MOUNT", NULL, MS_BIND) != 0 || mount_each("MOUNT", NULL, remount) != 0)
+        return -1;
+    if (mount_each("NO_EXEC", NULL, remount | MS_NOEXEC) != 0)
         return -1;
     return mount_each("READ_ONLY", NULL, remount | MS_RDONLY);
 }

@@ -23,6 +23,7 @@
 #include "limits.h"
 #include "output.h"
 #include "programs.h"
+#include "restrictions.h"
 #include "sandbox_user.h"
 #include "shared_directory.h"
 #include "view/cgroup_view.h"
@@ -176,6 +177,9 @@ static void run_child(int input, int output, int errors, int exec_error, bool te
      * other processes (calls/affinity.c). */
     if (!in_machine)
         prctl(PR_CAPBSET_DROP, CAP_SYS_PTRACE);
+    /* The lists are made by the supervisor's own code, which executes no program. */
+    if (!(flags & EXEC_LIST) && apply_restrictions() != 0)
+        fail_exec("restrict the command", errno);
     if (become_sandbox_user(spec_user) != 0)
         _exit(125);
     if (flags & EXEC_LIST && argc > 1)

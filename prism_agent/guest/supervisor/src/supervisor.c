@@ -29,7 +29,8 @@
  *   calls/                                            system calls that the supervisor sees first
  *   view/                                             what programs learn about the machine
  *   connection, output, input, shared_directory       what execs need
- *   state, epoll, rate, limits, sandbox_user, gvisor  helpers
+ *   limits, restrictions, sandbox_user                the rights of execs
+ *   state, epoll, rate, gvisor                        helpers
  *
  * The folder `launcher` has the programs that run on the host, and `vm` has the code for virtual
  * machines. */
@@ -58,6 +59,7 @@
 #include "forward.h"
 #include "gvisor.h"
 #include "requests.h"
+#include "restrictions.h"
 #include "scan/plain_files.h"
 #include "scan/scan.h"
 #include "shared_directory.h"
@@ -273,6 +275,8 @@ static int supervise(int argc, char **argv)
         return 2;
     if (strcmp(argv[2], "bridge") == 0)
         return run_bridge(argv[3]);
+    if (set_restrictions(getenv(RESTRICTIONS_VARIABLE)) != 0 || check_restrictions() != 0)
+        return 3;
     bool in_gvisor = argv[2][0] == '/';
     listen_fd = in_gvisor ? listen_in_directory(argv[2]) : atoi(argv[2]);
     open_files_max = (rlim_t)atoll(argv[3]);

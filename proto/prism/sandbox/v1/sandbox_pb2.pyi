@@ -580,6 +580,7 @@ class Limits(_message.Message):
     OUTPUT_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     RESERVED_CPU_MILLICORES_FIELD_NUMBER: _builtins.int
     RESERVED_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    SHARED_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     cpu_millicores: _builtins.int
     """CPU time in thousandths of a core. Default: 1,000. Maximum: 256,000."""
     memory_bytes: _builtins.int
@@ -608,6 +609,8 @@ class Limits(_message.Message):
     is enough for an idle sandbox. A node accepts sandboxes as long as it can reserve this memory
     for all of them.
     """
+    shared_memory_bytes: _builtins.int
+    """Size of /dev/shm, in bytes. Default: half of `memory_bytes`. It cannot change after the create."""
     def __init__(
         self,
         *,
@@ -619,14 +622,121 @@ class Limits(_message.Message):
         output_bytes_per_second: _builtins.int = ...,
         reserved_cpu_millicores: _builtins.int = ...,
         reserved_memory_bytes: _builtins.int = ...,
+        shared_memory_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_millicores", b"cpu_millicores", "disk_bytes", b"disk_bytes", "memory_bytes", b"memory_bytes", "open_files_max", b"open_files_max", "output_bytes_per_second", b"output_bytes_per_second", "processes_max", b"processes_max", "reserved_cpu_millicores", b"reserved_cpu_millicores", "reserved_memory_bytes", b"reserved_memory_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_millicores", b"cpu_millicores", "disk_bytes", b"disk_bytes", "memory_bytes", b"memory_bytes", "open_files_max", b"open_files_max", "output_bytes_per_second", b"output_bytes_per_second", "processes_max", b"processes_max", "reserved_cpu_millicores", b"reserved_cpu_millicores", "reserved_memory_bytes", b"reserved_memory_bytes", "shared_memory_bytes", b"shared_memory_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Limits: _TypeAlias = Limits  # noqa: Y015
+
+@_typing.final
+class Tmpfs(_message.Message):
+    """A file system in memory. It is empty after each start, and its files count as the sandbox's
+    memory. Only programs can write to it, and snapshots of files do not have its files.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    GID_FIELD_NUMBER: _builtins.int
+    EXECUTABLE_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """Absolute path in the sandbox, with the same rules as in VolumeMount."""
+    size_bytes: _builtins.int
+    """Default: half of `Limits.memory_bytes`."""
+    mode: _builtins.int
+    """Permission bits of its top directory. Default: 01777."""
+    uid: _builtins.int
+    """The user who owns its top directory, up to 65,535."""
+    gid: _builtins.int
+    """The group that owns its top directory, up to 65,535."""
+    executable: _builtins.bool
+    """Its files can be executed."""
+    read_only: _builtins.bool
+    """Nobody can write to it, so it only hides the files at `path`."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        mode: _builtins.int | None = ...,
+        uid: _builtins.int = ...,
+        gid: _builtins.int = ...,
+        executable: _builtins.bool = ...,
+        read_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "mode", b"mode"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mode", b"_mode", "executable", b"executable", "gid", b"gid", "mode", b"mode", "path", b"path", "read_only", b"read_only", "size_bytes", b"size_bytes", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__mode: _TypeAlias = _typing.Literal["mode"]  # noqa: Y015
+    _WhichOneofArgType__mode: _TypeAlias = _typing.Literal["_mode", b"_mode"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mode) -> _WhichOneofReturnType__mode | None: ...
+
+Global___Tmpfs: _TypeAlias = Tmpfs  # noqa: Y015
+
+@_typing.final
+class Ulimit(_message.Message):
+    """A resource limit of each process, as in setrlimit(2)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SOFT_FIELD_NUMBER: _builtins.int
+    HARD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the resource, such as "nofile", "nproc", "stack" or "memlock"."""
+    soft: _builtins.int
+    """The limit with which programs begin. -1 sets no limit."""
+    hard: _builtins.int
+    """The limit up to which programs can raise it. -1 sets no limit."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        soft: _builtins.int = ...,
+        hard: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hard", b"hard", "name", b"name", "soft", b"soft"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Ulimit: _TypeAlias = Ulimit  # noqa: Y015
+
+@_typing.final
+class ExtraHost(_message.Message):
+    """A line of /etc/hosts. It gives no access to the address."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The host name."""
+    address: _builtins.str
+    """An IPv4 or IPv6 address."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExtraHost: _TypeAlias = ExtraHost  # noqa: Y015
 
 @_typing.final
 class PortRange(_message.Message):
@@ -1158,6 +1268,15 @@ class SandboxSpec(_message.Message):
     MARK_PORT_FIELD_NUMBER: _builtins.int
     REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
+    SEAL_FIELD_NUMBER: _builtins.int
+    TMPFS_FIELD_NUMBER: _builtins.int
+    CAP_DROP_FIELD_NUMBER: _builtins.int
+    CAP_ADD_FIELD_NUMBER: _builtins.int
+    NO_NEW_PRIVILEGES_FIELD_NUMBER: _builtins.int
+    ULIMITS_FIELD_NUMBER: _builtins.int
+    EXTRA_HOSTS_FIELD_NUMBER: _builtins.int
+    STOP_GRACE_PERIOD_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
@@ -1222,6 +1341,17 @@ class SandboxSpec(_message.Message):
     a history, the node records a step of the kind TURN before it passes on each request. A private
     address needs `prism-agent --private-models`.
     """
+    read_only: _builtins.bool
+    """Commands and file calls cannot change the root filesystem. Volumes, other mounts and the VOLUMEs
+    of the image stay writable. This field, the next eight and `Limits.shared_memory_bytes` need a
+    runtime with the capability "hardening".
+    """
+    seal: _builtins.bool
+    """`read_only` applies from the sandbox's second start on, like `Mount.seal`. Copies of the sandbox
+    do not inherit this field.
+    """
+    no_new_privileges: _builtins.bool
+    """Programs gain no privileges from set-user-id bits and file capabilities, so `sudo` fails."""
     @_builtins.property
     def limits(self) -> Global___Limits:
         """Resource limits."""
@@ -1304,6 +1434,34 @@ class SandboxSpec(_message.Message):
         """
 
     @_builtins.property
+    def tmpfs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tmpfs]:
+        """File systems in memory. They count towards the limit of `mounts`."""
+
+    @_builtins.property
+    def cap_drop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Capabilities of Linux that no command gets, such as "NET_RAW", or "ALL"."""
+
+    @_builtins.property
+    def cap_add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Capabilities that commands keep in spite of `cap_drop`. Those that Docker does not give to a
+        container need `privileged`.
+        """
+
+    @_builtins.property
+    def ulimits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ulimit]:
+        """Resource limits of each command. The start fails if the node does not allow one."""
+
+    @_builtins.property
+    def extra_hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExtraHost]:
+        """Further lines of /etc/hosts, up to 64."""
+
+    @_builtins.property
+    def stop_grace_period(self) -> _duration_pb2.Duration:
+        """Time between SIGTERM and SIGKILL, unless a request or a preemption sets another one. Default:
+        5 s. Maximum: 300 s.
+        """
+
+    @_builtins.property
     def reset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only in the overrides of a copy, as in ForkSandbox: what it does not inherit. Each entry is a
         field, such as `ttl` or `limits.memory_bytes`, or a key, such as `env.TOKEN`. It is not stored.
@@ -1341,11 +1499,20 @@ class SandboxSpec(_message.Message):
         mark_port: _builtins.int = ...,
         repeat_with_network: _builtins.bool = ...,
         model: _builtins.str = ...,
+        read_only: _builtins.bool = ...,
+        seal: _builtins.bool = ...,
+        tmpfs: _abc.Iterable[Global___Tmpfs] | None = ...,
+        cap_drop: _abc.Iterable[_builtins.str] | None = ...,
+        cap_add: _abc.Iterable[_builtins.str] | None = ...,
+        no_new_privileges: _builtins.bool = ...,
+        ulimits: _abc.Iterable[Global___Ulimit] | None = ...,
+        extra_hosts: _abc.Iterable[Global___ExtraHost] | None = ...,
+        stop_grace_period: _duration_pb2.Duration | None = ...,
         reset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "stop_grace_period", b"stop_grace_period", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_idle", b"on_idle", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "extra_hosts", b"extra_hosts", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "no_new_privileges", b"no_new_privileges", "node_selector", b"node_selector", "on_idle", b"on_idle", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "read_only", b"read_only", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "seal", b"seal", "secrets", b"secrets", "start_command", b"start_command", "stop_grace_period", b"stop_grace_period", "tmpfs", b"tmpfs", "ttl", b"ttl", "ulimits", b"ulimits", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015
@@ -2444,7 +2611,7 @@ class StopSandboxRequest(_message.Message):
     """Optional idempotency key. Not required, because repeating the call has no further effect."""
     @_builtins.property
     def grace_period(self) -> _duration_pb2.Duration:
-        """Time between SIGTERM and SIGKILL. Default: 5 s. Maximum: 300 s."""
+        """Time between SIGTERM and SIGKILL. Default: `SandboxSpec.stop_grace_period`. Maximum: 300 s."""
 
     def __init__(
         self,

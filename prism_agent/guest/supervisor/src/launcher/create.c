@@ -24,6 +24,7 @@
 #include <unistd.h>
 
 #include "../calls/listener.h"
+#include "../restrictions.h"
 #include "../view/file_server.h"
 #include "../view/file_thread.h"
 #include "devices.h"
@@ -42,8 +43,11 @@
 #define LAST_CAPABILITY 63
 /* The file in /etc that says for which settings the name files were written. */
 #define NAMES_STAMP ".prism-names"
+/* Enough for the names of a sandbox, and EXTRA_HOSTS_MAX lines (prism_contract/hardening.py). */
+#define NAMES_BYTES_MAX (24 * 1024)
 
 bool keeps_names;
+const char *extra_hosts = "";
 
 struct bind {
     const char *path;
@@ -53,7 +57,7 @@ struct bind {
 
 static struct settings {
     rlim_t open_files;
-    const char *hostname, *shm_bytes, *resolv, *program;
+    const char *hostname, *shm_bytes, *resolv, *program, *restrictions;
     int network, pid, disk;
     int filters[FILTERS_MAX], filter_count;
     struct bind binds[BINDS_MAX];
@@ -110,6 +114,10 @@ static int read_setting(const char *key, char *value)
         return add_own(value, key[0] == 's', false);
     if (strcmp(key, "sealed-file") == 0)
         return add_own(value, true, true);
+    if (strcmp(key, "tmpfs") == 0)
+        return add_tmpfs(value);
+    if (strcmp(key, "restrictions") == 0)
+        return set_restrictions(s->restrictions = value);
     if (strcmp(key, "image") == 0)
         return add_image(value);
     if (strcmp(key, "image-layer") == 0 || strcmp(key, "image-snapshot") == 0)
@@ -135,6 +143,10 @@ static int read_setting(const char *key, char *value)
         s->resolv = value;
     else if (strcmp(key, "keep-names") == 0)
         keeps_names = true;
+    else if (strcmp(key, "hosts") == 0)
+        extra_hosts = value;
+    else if (strcmp(key, "read-only") == 0)
+        has_read_only_root = true;
     else if (strcmp(key, "program") == 0)
         s->program = value;
     else if (strcmp(key, "network") == 0)
@@ -213,7 +225,7 @@ static void write_file(int etc, const char *name, const char *text)
 /* Return whether the name files were written for these settings. */
 static bool has_stamp(int etc, const char *stamp)
 {
-    char found[512];
+    char found[NAMES_BYTES_MAX];
     int fd = openat(etc, NAMES_STAMP, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC);
     if (fd < 0)
         return false;
@@ -224,7 +236,7 @@ static bool has_stamp(int etc, const char *stamp)
 
 void write_names(const char *hostname, const char *resolv)
 {
-    char text[512], stamp[512];
+    char text[NAMES_BYTES_MAX], stamp[NAMES_BYTES_MAX];
     /* /etc may be a link. It must not lead to another file system, such as /proc, in which this
      * process finds its own descriptors. */
     struct open_how how = {.flags = O_PATH | O_DIRECTORY | O_CLOEXEC,
@@ -236,7 +248,7 @@ void write_names(const char *hostname, const char *resolv)
     }
     /* A recovery does not always find the sandbox's own names: its first step has only the files of
      * its image or snapshot. So the stamp decides. */
-    snprintf(stamp, sizeof stamp, "%s\n%s", hostname, resolv);
+    snprintf(stamp, sizeof stamp, "%s\n%s%s", hostname, resolv, extra_hosts);
     if (keeps_names && has_stamp(etc, stamp)) {
         close(etc);
         return;
@@ -244,8 +256,8 @@ void write_names(const char *hostname, const char *resolv)
     unlinkat(etc, NAMES_STAMP, 0);
     /* The hostname is the first name on its own line, because `hostname -f` shows the first
      * name. */
-    snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n",
-             hostname);
+    snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n%s",
+             hostname, extra_hosts);
     write_file(etc, "hosts", text);
     snprintf(text, sizeof text, "%s\n", hostname);
     write_file(etc, "hostname", text);
@@ -315,7 +327,8 @@ static int drop_privileges(int users)
 {
     if (become_root(users) != 0 || forbid_user_namespaces() != 0)
         return 1;
-    write_names(settings.hostname, settings.resolv);
+    if (!has_read_only_root)
+        write_names(settings.hostname, settings.resolv);
     if (limit_capabilities() != 0)
         return 1;
     /* From execveat() on, the process has only the capabilities of the bounding set. Without
@@ -326,11 +339,35 @@ static int drop_privileges(int users)
     return forbid_shared_users() != 0 ? launch_failed("forbid user ids") : install_filters();
 }
 
+/* Write the name files in /etc of the root file system at `root`. A child process without privileges
+ * on the host does this, because code of an earlier run may have planted links there. Returns 0 or
+ * an exit status. */
+static int write_names_in_child(const char *root, int users)
+{
+    int status = 1;
+    pid_t pid = fork();
+    if (pid == 0) {
+        if (chdir(root) != 0 || chroot(".") != 0 || become_root(users) != 0)
+            _exit(1);
+        write_names(settings.hostname, settings.resolv);
+        _exit(0);
+    }
+    return pid > 0 && waitpid(pid, &status, 0) == pid && status == 0
+               ? 0
+               : launch_failed("write the files in /etc");
+}
+
 /* PID 1 of the sandbox. Executes the supervisor, or returns an exit status. */
 static int become_supervisor(int users, uid_t first_id, int program, int ready)
 {
-    static char *environment[] = {NULL};
+    static char *environment[] = {NULL, NULL};
     int status, mapped = settings.in_directory ? -1 : users;
+    if (settings.cgroup_count > 0)
+        allow_locked_memory();
+    if ((status = check_restrictions()) != 0)
+        return status;
+    if (settings.restrictions && asprintf(environment, RESTRICTIONS_VARIABLE "=%s", settings.restrictions) < 0)
+        return launch_failed("allocate memory");
     /* A fork bomb must not take the CPU time that the supervisor needs to end it. In a cgroup, the
      * priority counts only among the processes of the sandbox. Without permission, it stays as it is. */
     if (settings.cgroup_count > 0)
@@ -348,31 +385,18 @@ static int become_supervisor(int users, uid_t first_id, int program, int ready)
             return launch_failed("mount the files in /proc that describe the sandbox");
     }
     if ((status = change_root()) != 0 || (status = mount_volumes("/", users, first_id)) != 0 ||
-        (status = hold_directories()) != 0 || (status = drop_privileges(users)) != 0)
+        (status = hold_directories()) != 0)
+        return status;
+    /* Without privileges, this process could write the files, but no longer change its mounts. */
+    if (has_read_only_root && ((status = write_names_in_child("/", users)) != 0 || (status = make_root_read_only()) != 0))
+        return status;
+    if ((status = drop_privileges(users)) != 0)
         return status;
     /* Fails if the parent was killed, because the start was cancelled. */
     if (write(ready, "", 1) != 1)
         return launch_failed("report that the sandbox is ready");
     syscall(SYS_execveat, program, "", settings.arguments, environment, AT_EMPTY_PATH);
     return launch_failed("execute the supervisor");
-}
-
-/* Write the name files in /etc of the root file system at ROOT. A child process without privileges
- * on the host does this, because code of an earlier run may have planted links there. Returns 0 or
- * an exit status. */
-static int write_names_at_root(int users)
-{
-    int status = 1;
-    pid_t pid = fork();
-    if (pid == 0) {
-        if (chdir(ROOT) != 0 || chroot(".") != 0 || become_root(users) != 0)
-            _exit(1);
-        write_names(settings.hostname, settings.resolv);
-        _exit(0);
-    }
-    return pid > 0 && waitpid(pid, &status, 0) == pid && status == 0
-               ? 0
-               : launch_failed("write the files in /etc");
 }
 
 /* Mount the root file system, and execute the program that isolates the sandbox (runsc). */
@@ -382,8 +406,8 @@ static int execute_program(int users, uid_t first_id)
     int status, mapped = settings.in_directory ? -1 : users;
     if ((status = mount_root(mapped, first_id, settings.disk)) != 0 ||
         (status = mount_empty_directories()) != 0 || (status = mount_binds("/")) != 0 ||
-        (status = write_names_at_root(users)) != 0 || (status = open_mounts(mapped)) != 0 ||
-        (status = mount_volumes(ROOT, users, first_id)) != 0)
+        (status = write_names_in_child(ROOT, users)) != 0 || (status = open_mounts(mapped)) != 0 ||
+        (status = mount_volumes(ROOT, users, first_id)) != 0 || (status = make_root_read_only()) != 0)
         return status;
     if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0)
         return launch_failed("no_new_privs");

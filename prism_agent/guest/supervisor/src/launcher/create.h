@@ -27,6 +27,7 @@
  *   own=NAME          directory on the sandbox's disk, as add_own() describes it …
  *   sealed=NAME
  *   sealed-file=NAME
+ *   tmpfs=TEXT        file system in memory, as add_tmpfs() describes it …
  *   image=PATH        this directory or file of another image, read-only …
  *   image-snapshot=FD … with mounts of the layers of a snapshot, and then of an image, topmost first …
  *   image-layer=FD
@@ -37,6 +38,9 @@
  *   device=PATH       device of the host …
  *   device-at=TEXT    … as set_device_place() describes it; may be repeated
  *   resolv=TEXT       content of /etc/resolv.conf
+ *   hosts=TEXT        further lines of /etc/hosts
+ *   read-only=1       the root file system is read-only
+ *   restrictions=TEXT see set_restrictions()
  *   keep-names=1      see `keeps_names`
  *   argument=TEXT     argument of the supervisor; may be repeated
  *   program=PATH      a program that isolates the sandbox itself (runsc of gVisor). It is executed with
@@ -77,6 +81,8 @@ int create_sandbox(int users, uid_t first_id, int argc, char **argv);
 int read_settings(int argc, char **argv, int (*take)(const char *key, char *value));
 /* Whether write_names() keeps the files that an earlier start has written for the same hostname. */
 extern bool keeps_names;
+/* The lines that write_names() adds to /etc/hosts. */
+extern const char *extra_hosts;
 /* Write /etc/hosts, /etc/hostname and /etc/resolv.conf, if that is possible. */
 void write_names(const char *hostname, const char *resolv);
 /* Install the seccomp program in a file. Returns 0 or -1. */

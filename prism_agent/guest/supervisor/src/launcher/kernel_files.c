@@ -46,6 +46,18 @@ static int create_mount(const char *type, const struct option *options, unsigned
     return mounted;
 }
 
+int create_tmpfs(unsigned long long bytes, unsigned mode, uid_t user, gid_t group, bool is_executable)
+{
+    char texts[4][24];
+    snprintf(texts[0], sizeof *texts, "%llu", bytes);
+    snprintf(texts[1], sizeof *texts, "%o", mode);
+    snprintf(texts[2], sizeof *texts, "%u", user);
+    snprintf(texts[3], sizeof *texts, "%u", group);
+    const struct option options[] = {
+        {"size", texts[0]}, {"mode", texts[1]}, {"uid", texts[2]}, {"gid", texts[3]}, {0}};
+    return create_mount("tmpfs", options, MOUNT_ATTR_NODEV | (is_executable ? MOUNT_ATTR_NOSUID : NO_PROGRAMS));
+}
+
 /* Attach a mount at a path of the sandbox, and keep its descriptor. Returns 0, or -1 with errno. */
 static int attach_inside(int mounted, const char *path)
 {

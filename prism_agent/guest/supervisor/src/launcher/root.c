@@ -31,17 +31,20 @@
 static struct tree {
     const char *path;
     int first_layer, layer_count; /* in `layers` */
+    int mount_fd;                 /* for make_root_read_only(), or -1 */
 } trees[TREES_MAX];
 static int layers[LAYERS_MAX], tree_count, layer_count;
 /* The first layers are those of a snapshot. */
 static int snapshot_count;
+
+bool has_read_only_root;
 
 int add_tree(const char *path)
 {
     errno = E2BIG;
     if (tree_count == TREES_MAX)
         return -1;
-    trees[tree_count++] = (struct tree){path, layer_count, 0};
+    trees[tree_count++] = (struct tree){path, layer_count, 0, -1};
     return 0;
 }
 
@@ -228,6 +231,8 @@ static int mount_tree(int number)
         error = errno;
         set_spare_files(true);
     }
+    if (result == 0 && has_read_only_root)
+        trees[number].mount_fd = open_mount_point(trees[number].path);
     if (result == 0 && snapshot_count > 0)
         copy_up_databases(number);
     close(upper);
@@ -236,6 +241,20 @@ static int mount_tree(int number)
         close(saved[i]);
     errno = error;
     return result != 0 ? launch_failed("mount the root file system (overlay; Linux 5.19 or later)") : 0;
+}
+
+int make_root_read_only(void)
+{
+    struct mount_attr read_only = {.attr_set = MOUNT_ATTR_RDONLY};
+    for (struct tree *tree = trees; has_read_only_root && tree < trees + tree_count; tree++) {
+        /* Only "/" is always mounted (mount_overlay()). */
+        if (tree->mount_fd < 0 && tree != trees)
+            continue;
+        if (mount_setattr(tree->mount_fd, "", AT_EMPTY_PATH, &read_only, sizeof read_only) != 0)
+            return launch_failed("make the root file system read-only");
+        close(tree->mount_fd);
+    }
+    return 0;
 }
 
 int make_directory(const char *path)

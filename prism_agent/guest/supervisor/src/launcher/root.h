@@ -51,4 +51,10 @@ int make_directory(const char *path);
  * Without a user namespace (-1), do nothing. */
 int map_ids(int mount_fd, int users, bool read_only);
 
+/* Whether make_root_read_only() does anything. Set it before mount_root(). */
+extern bool has_read_only_root;
+/* Make the overlays read-only, but not the mounts on them. Call it when all mount points exist.
+ * Returns 0 or an exit status. */
+int make_root_read_only(void);
+
 #endif

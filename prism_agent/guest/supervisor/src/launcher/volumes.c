@@ -15,12 +15,13 @@
 #include "fill.h"
 #include "images.h"
 #include "inside.h"
+#include "kernel_files.h"
 #include "launch.h"
 #include "root.h"
 
-/* VOLUMES_PER_SANDBOX_MAX and MOUNTS_MAX in prism_contract/limits.py, the files with secrets, and the
- * libraries of devices: a GPU has about 50. */
-#define VOLUMES_MAX (16 + 64 + 1 + 256)
+/* VOLUMES_PER_SANDBOX_MAX and MOUNTS_MAX in prism_contract/limits.py, the files with secrets, the
+ * mounts that sandboxes/writable_mounts.py adds, and the libraries of devices: a GPU has about 50. */
+#define VOLUMES_MAX (16 + 64 + 1 + 33 + 256)
 #define MODE_NEW 0755
 #define MODE_BITS 07777
 /* The temporary name of a directory on the sandbox's disk, until all mounts are complete. So after
@@ -38,6 +39,11 @@ static struct volume {
     const char *own; /* name of a directory on the sandbox's disk, or NULL */
     const char *subpath; /* the part of a mounted image, or NULL */
     int image_number;    /* of that image */
+    struct {
+        unsigned long long bytes; /* 0 if this is no tmpfs */
+        unsigned mode, user, group;
+        int is_executable;
+    } tmpfs;
     int mount_fd;
     int image; /* the directory from which it is filled, or -1 */
     bool read_only, is_sealed, is_filled, is_file, is_new;
@@ -72,6 +78,19 @@ int add_own(const char *name, bool is_sealed, bool is_file)
     volumes[volume_count - 1].is_sealed = is_sealed;
     volumes[volume_count - 1].is_file = is_file;
     return 0;
+}
+
+int add_tmpfs(const char *text)
+{
+    int read_only = 0;
+    if (add_volume(-1, false) != 0)
+        return -1;
+    struct volume *volume = &volumes[volume_count - 1];
+    int count = sscanf(text, "%llu %o %u %u %d %d", &volume->tmpfs.bytes, &volume->tmpfs.mode, &volume->tmpfs.user,
+                       &volume->tmpfs.group, &volume->tmpfs.is_executable, &read_only);
+    volume->read_only = read_only;
+    errno = EINVAL;
+    return count == 6 && volume->tmpfs.bytes > 0 ? 0 : -1;
 }
 
 int add_image(const char *subpath)
@@ -369,7 +388,13 @@ static int mount_volume(const char *top, int root, struct volume *volume, int us
 {
     if (volume->is_file)
         return volume->read_only ? mount_own_file(top, root, volume) : 0;
-    if (!volume->of_host && !volume->own && !volume->subpath && map_volume(volume, users) != 0)
+    bool is_tmpfs = volume->tmpfs.bytes > 0;
+    if (is_tmpfs)
+        volume->mount_fd = create_tmpfs(volume->tmpfs.bytes, volume->tmpfs.mode, owner + volume->tmpfs.user,
+                                        owner + volume->tmpfs.group, volume->tmpfs.is_executable);
+    else if (!volume->of_host && !volume->own && !volume->subpath && map_volume(volume, users) != 0)
+        return -1;
+    if (volume->mount_fd < 0)
         return -1;
     int directory = is_directory(volume->mount_fd) ? open_directory(root, volume->path)
                                                    : open_file(root, volume->path);
@@ -379,16 +404,16 @@ static int mount_volume(const char *top, int root, struct volume *volume, int us
         errno = EPERM;
         return -1;
     }
-    if (!volume->read_only || volume->image >= 0)
+    if (!is_tmpfs && (!volume->read_only || volume->image >= 0))
         take_owner(volume->mount_fd, volume->image >= 0 ? volume->image : directory, owner);
     if (volume->image >= 0 &&
         fill_volume(volume->mount_fd, volume->image, users, volume->own ? -1 : fill_locks) != 0) {
         launch_failed("copy the files of the image into the volume (with nocopy, it begins empty)");
         return -1;
     }
-    /* A directory on the sandbox's disk becomes read-only later, after the mount points inside it
+    /* A tmpfs or a directory on the sandbox's disk becomes read-only later, after its mount points
      * have been created. A volume is shared with other sandboxes, so it becomes read-only now. */
-    if (volume->read_only && !volume->own && make_read_only(volume->mount_fd) != 0)
+    if (volume->read_only && !volume->own && !is_tmpfs && make_read_only(volume->mount_fd) != 0)
         return -1;
     volume->mount_id = mount_id_of(volume->mount_fd);
     return cover(volume->mount_fd, directory) != 0 ? -1 : close(directory);

@@ -14,6 +14,9 @@ int add_volume(int mount_fd, bool read_only);
  * start has completed with it. With `is_file`, the directory only records whether this is the first
  * start, and the file that the sandbox has at the path is sealed. */
 int add_own(const char *name, bool is_sealed, bool is_file);
+/* Add a tmpfs. The text has its bytes, its mode in octal, its user and its group, and then 1 or 0 for
+ * whether it is executable, and whether it is read-only. Call set_volume_path() next. */
+int add_tmpfs(const char *text);
 /* Add a part of an image. Next, add its layers (images.h), and then set its path. */
 int add_image(const char *subpath);
 /* Add a file or directory of the host, which sandboxes can only read. Call set_volume_path()

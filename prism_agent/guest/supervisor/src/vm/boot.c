@@ -22,6 +22,7 @@
 #include "../launcher/launch.h"
 #include "../launcher/root.h"
 #include "../launcher/volumes.h"
+#include "../restrictions.h"
 #include "../state.h"
 #include "channel.h"
 #include "linux.h"
@@ -104,6 +105,10 @@ static int apply(const char *key, const char *value, int *disk)
         return add_volume(open_source(value), key[0] == 'r');
     if (strcmp(key, "own") == 0 || strcmp(key, "sealed") == 0 || strcmp(key, "sealed-file") == 0)
         return add_own(value, key[0] == 's', strcmp(key, "sealed-file") == 0);
+    if (strcmp(key, "tmpfs") == 0)
+        return add_tmpfs(value);
+    if (strcmp(key, "restrictions") == 0)
+        return set_restrictions(value);
     if (strcmp(key, "image") == 0)
         return add_image(value);
     if (strcmp(key, "image-layer") == 0 || strcmp(key, "image-snapshot") == 0)
@@ -134,6 +139,10 @@ static int apply(const char *key, const char *value, int *disk)
         resolv = value;
     else if (strcmp(key, "keep-names") == 0)
         keeps_names = true;
+    else if (strcmp(key, "hosts") == 0)
+        extra_hosts = value;
+    else if (strcmp(key, "read-only") == 0)
+        has_read_only_root = true;
     else if (strcmp(key, "shm") == 0)
         shm_bytes = value;
     else if (strcmp(key, "processes") == 0)
@@ -217,6 +226,8 @@ static void enter_sandbox(int disk)
         _exit(1);
     must(complete_linux(modules), "create devices and mounts");
     write_names(hostname, resolv);
+    if (make_root_read_only() != 0)
+        _exit(1);
     setpriority(PRIO_PROCESS, 0, -20);
 }
 

@@ -144,7 +144,7 @@ int complete_linux(int modules)
     struct utsname kernel;
     uname(&kernel);
     /* A sandbox must start whatever it has at these paths, and also with a full disk. */
-    for (size_t i = 0; i < COUNT(storage); i++)
+    for (size_t i = 0; i < COUNT(storage) && !has_read_only_root; i++)
         mount_storage(storage[i]);
     snprintf(path, sizeof path, "/lib/modules/%s", kernel.release);
     int covered = open_in_overlay(path);

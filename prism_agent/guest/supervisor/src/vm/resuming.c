@@ -12,11 +12,13 @@
 #include <linux/sock_diag.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mount.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../epoll.h"
@@ -167,6 +169,23 @@ static void end_connections(uint8_t family, const struct outside *outside)
     close_fd(&destroy);
 }
 
+/* Write the name files. A child with mounts of its own can do that under a read-only root too. */
+static void rewrite_names(void)
+{
+    if (!has_read_only_root) {
+        write_names(hostname, resolv);
+        return;
+    }
+    pid_t pid = fork();
+    if (pid == 0) {
+        if (unshare(CLONE_NEWNS) == 0 && mount(NULL, "/", NULL, MS_REMOUNT | MS_BIND, NULL) == 0)
+            write_names(hostname, resolv);
+        _exit(0);
+    }
+    if (pid > 0)
+        waitpid(pid, NULL, 0);
+}
+
 /* Returns 0 or an errno. */
 static int apply_settings(char *text, const char *end)
 {
@@ -206,7 +225,9 @@ static int apply_settings(char *text, const char *end)
     /* Rewrite the files only after a change, so that they otherwise keep what programs have
      * added. */
     if (new_hostname != hostname || new_resolv != resolv) {
-        write_names(hostname = new_hostname, resolv = new_resolv);
+        hostname = new_hostname;
+        resolv = new_resolv;
+        rewrite_names();
         sethostname(hostname, strlen(hostname));
     }
     bool has_moved = inet_addr(member) != member_address;

@@ -61,7 +61,9 @@ def _serve_one(listener: socket.socket, stack: ExitStack) -> None:
 def _use(node: Volumes, epoch: int) -> list[str]:
     """Mount the volume, add a file, and unmount it. Return the files that were there."""
     mount = sandbox_pb2.VolumeMount(volume_id="vol-1", size_bytes=64 << 20, epoch=epoch, path="/v")
-    settings = list(node.mount_all([mount], lambda number: number, lambda _: (), can_fill=False))
+    settings = list(
+        node.mount_all([mount], lambda number: number, lambda _: (), str, can_fill=False)
+    )
     mounted = int(settings[0].partition("=")[2])
     try:
         file = os.open(f"file-{epoch}", os.O_WRONLY | os.O_CREAT, dir_fd=mounted)

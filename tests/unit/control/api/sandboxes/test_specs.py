@@ -9,9 +9,12 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.rpc.status import RemoteError, to_status
+from prism_contract.specs import inherit
 from prism_control.api.sandboxes import specs
 from prism_control.calls import validation
 from prism_control.encoding.rows import spec_proto
+from prism_control.scheduler.views import shape_of
+from prism_daemon_base.capabilities import Capability
 
 Spec = sandbox_pb2.SandboxSpec
 LIMITS = sandbox_pb2.Limits.DESCRIPTOR.fields
@@ -40,6 +43,7 @@ WRONG_IMAGE_MOUNTS: list[dict[str, Any]] = [
     {"seal": True},
     {"path": "/proc/x"},
 ]
+WRONG_ULIMITS = (("x", 1, 1), ("cpu", 2, 1), ("cpu", -1, 1), ("cpu", -2, -1), ("nofile", 1, -1))
 
 
 def volumes(*texts: str) -> Spec:
@@ -105,6 +109,25 @@ def volumes(*texts: str) -> Spec:
             for wrong in WRONG_IMAGE_MOUNTS
         ),
         (Spec(mounts=[{"path": f"/{it}", "image": "data"} for it in range(17)]), "spec.mounts"),
+        *((Spec(tmpfs=[{"path": path}]), "spec.tmpfs") for path in INVALID_PATHS),
+        *(
+            (Spec(tmpfs=[{"path": "/x", name: value}]), "spec.tmpfs")
+            for name, value in (("size_bytes", -1), ("mode", 0o10000), ("uid", 65_536))
+        ),
+        (Spec(tmpfs=[{"path": "/x"}], mounts=[{"path": "/x/"}]), "spec.mounts"),
+        (Spec(seal=True), "spec.seal"),
+        (Spec(cap_drop=["FLY"]), "spec.cap_drop"),
+        (Spec(cap_drop=["ALL"], cap_add=["SYS_ADMIN"]), "spec.cap_add"),
+        *(
+            (Spec(ulimits=[{"name": name, "soft": soft, "hard": hard}]), "spec.ulimits")
+            for name, soft, hard in WRONG_ULIMITS
+        ),
+        *(
+            (Spec(extra_hosts=[{"name": name, "address": address}]), "spec.extra_hosts")
+            for name, address in (("a\nb", "10.0.0.1"), ("a", "b"), ("a", "fe80::1%\n"))
+        ),
+        (Spec(stop_grace_period=seconds(301)), "spec.stop_grace_period"),
+        (limit(shared_memory_bytes=-1), "spec.limits.shared_memory_bytes"),
         (volumes("a:/x", "b:/x/"), "spec.volumes"),
         (volumes(*(f"a:/{number}" for number in range(17))), "spec.volumes"),
         (Spec(labels={f"label-{number}": "x" * 60 for number in range(10_000)}), "spec"),
@@ -186,10 +209,51 @@ def test_every_field_of_a_spec_is_stored() -> None:
         mark_port=7000,
         model="https://a.b",
         repeat_with_network=True,
+        read_only=True,
+        seal=True,
+        tmpfs=[{"path": "/t", "size_bytes": 1, "mode": 0, "uid": 1, "gid": 2, "executable": True}],
+        cap_drop=["ALL"],
+        cap_add=["SYS_ADMIN"],
+        no_new_privileges=True,
+        ulimits=[{"name": "stack", "soft": 1, "hard": -1}],
+        extra_hosts=[{"name": "db", "address": "::1"}],
+        stop_grace_period=seconds(0),
     )
     not_stored = ("reset", "default_on_node_loss", "unprotected_reason")
     assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields) - len(not_stored)
     assert spec_proto(parse(given)) == given
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        Spec(read_only=True),
+        Spec(tmpfs=[{"path": "/t"}]),
+        Spec(cap_drop=["NET_RAW"]),
+        Spec(no_new_privileges=True),
+        Spec(ulimits=[{"name": "core"}]),
+        Spec(extra_hosts=[{"name": "a", "address": "10.0.0.1"}]),
+        Spec(stop_grace_period=seconds(0)),
+        limit(shared_memory_bytes=1),
+    ],
+    ids=lambda spec: spec.ListFields()[0][0].name,
+)
+def test_an_agent_that_would_ignore_an_option_does_not_get_the_sandbox(spec: Spec) -> None:
+    assert shape_of(parse(spec)).capabilities == (Capability.HARDENING,)
+
+
+def test_a_copy_adds_to_the_hardening_of_its_original() -> None:
+    original = Spec(read_only=True, seal=True, cap_drop=["ALL"], cap_add=["CHOWN", "KILL"])
+    original.ulimits.add(name="cpu", soft=1, hard=1)
+    original.tmpfs.add(path="/t")
+    changes = Spec(cap_drop=["cap_kill"], tmpfs=[{"path": "/t/", "size_bytes": 5}])
+    changes.ulimits.add(name="cpu", soft=2, hard=2)
+    copy = spec_proto(parse(inherit(original, changes)))
+    assert copy.read_only
+    assert not copy.seal
+    assert copy.cap_add == ["CHOWN"]
+    assert copy.ulimits == changes.ulimits
+    assert [it.size_bytes for it in copy.tmpfs] == [5]
 
 
 def test_unchecked_bytes_do_not_reach_the_agent_and_the_order_of_variables_is_ignored() -> None:

@@ -1,0 +1,95 @@
+#define _GNU_SOURCE
+#include "restrictions.h"
+
+#include <errno.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/prctl.h>
+#include <sys/resource.h>
+
+#define CAPABILITIES_MAX 64
+/* The limit of core dumps in a sandbox that shares the node's kernel (launcher/launch.c). */
+#define NO_CORE_DUMPS 1
+
+/* The same names as in prism_contract/hardening.py. */
+static const char *const names[RLIM_NLIMITS] = {
+    "cpu",     "fsize", "data",  "stack",      "core",     "rss",  "nproc",  "nofile",
+    "memlock", "as",    "locks", "sigpending", "msgqueue", "nice", "rtprio", "rttime"};
+
+static unsigned long long dropped;
+static bool no_new_privileges;
+static struct rlimit wanted[RLIM_NLIMITS];
+static bool is_wanted[RLIM_NLIMITS];
+
+int set_restrictions(const char *text)
+{
+    char *next;
+    if (!text)
+        return 0;
+    dropped = strtoull(text, &next, 10);
+    no_new_privileges = strtoull(next, &next, 10) != 0;
+    while (*next) {
+        const char *start = next;
+        unsigned long long resource = strtoull(start, &next, 10);
+        if (next == start || resource >= RLIM_NLIMITS) {
+            errno = EINVAL;
+            return -1;
+        }
+        is_wanted[resource] = true;
+        wanted[resource].rlim_cur = strtoull(next, &next, 10);
+        wanted[resource].rlim_max = strtoull(next, &next, 10);
+    }
+    return 0;
+}
+
+void allow_locked_memory(void)
+{
+    struct rlimit now;
+    if (!is_wanted[RLIMIT_MEMLOCK] || getrlimit(RLIMIT_MEMLOCK, &now) != 0 ||
+        now.rlim_max >= wanted[RLIMIT_MEMLOCK].rlim_max)
+        return;
+    now.rlim_max = wanted[RLIMIT_MEMLOCK].rlim_max;
+    setrlimit(RLIMIT_MEMLOCK, &now); /* check_restrictions() reports a failure */
+}
+
+int check_restrictions(void)
+{
+    struct rlimit now = {0};
+    for (int i = 0; i < RLIM_NLIMITS; i++)
+        if (is_wanted[i] && i != RLIMIT_NPROC && (getrlimit(i, &now) != 0 || wanted[i].rlim_max > now.rlim_max)) {
+            fprintf(stderr, "ulimits: %s can be at most %llu on this node; the runtime vm allows more\n", names[i],
+                    i == RLIMIT_CORE ? 0 : (unsigned long long)now.rlim_max);
+            return 1;
+        }
+    return 0;
+}
+
+static int apply_limit(int resource)
+{
+    struct rlimit now, limit = wanted[resource];
+    if (getrlimit(resource, &now) != 0)
+        return -1;
+    /* With 0, the kernel would send core dumps to a program of the node again. */
+    if (resource == RLIMIT_CORE && now.rlim_max == NO_CORE_DUMPS)
+        return 0;
+    /* The sandbox's limit of processes applies too (limits.c). */
+    if (resource == RLIMIT_NPROC && limit.rlim_cur > now.rlim_cur)
+        limit.rlim_cur = now.rlim_cur;
+    if (resource == RLIMIT_NPROC && limit.rlim_max > now.rlim_max)
+        limit.rlim_max = now.rlim_max;
+    return setrlimit(resource, &limit);
+}
+
+int apply_restrictions(void)
+{
+    for (int i = 0; i < RLIM_NLIMITS; i++)
+        if (is_wanted[i] && apply_limit(i) != 0)
+            return -1;
+    /* A program that is executed gets no capability outside the bounding set. EINVAL: the kernel does
+     * not have this one. */
+    for (int i = 0; i < CAPABILITIES_MAX; i++)
+        if (dropped >> i & 1 && prctl(PR_CAPBSET_DROP, i, 0, 0, 0) != 0 && errno != EINVAL)
+            return -1;
+    return no_new_privileges ? prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) : 0;
+}
