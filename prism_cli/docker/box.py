@@ -8,9 +8,9 @@ from typing import IO, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.binds import Bind, put_directory
 from prism_cli.docker.settings import ContainerSettings
 from prism_cli.docker.tar import read_tar
+from prism_client.aio.binds import Bind, is_same_disk, mark_disk, put_directory
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
@@ -25,8 +25,6 @@ from prism_contract.limits import MIB
 
 #: How long a container waits for capacity in the cluster. Docker's clients wait without a limit.
 _START_TIMEOUT_S: Final = 3600.0
-#: A marker symlink in a sandbox with bind mounts. If it is missing, the sandbox has a new disk.
-MARK: Final = "/.prism-mounts"
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
@@ -239,11 +237,11 @@ class Box:
         await delete_sandbox(self.connection, self.sandbox.id)
 
     async def _is_same_disk(self) -> bool:
-        try:
-            marker = await self.call("StatFile", pb.StatFileRequest(path=MARK))
-        except NotFoundError:
-            return False
-        return bool(marker.link_target == self.sandbox.id)
+        return await is_same_disk(self.connection, self.sandbox.id)
+
+    def take_conflicts(self) -> list[str]:
+        """Return messages about the files that both sides have changed since the last call."""
+        return [conflict for _, bind in self._binds if (conflict := bind.take_conflict())]
 
     async def push(self) -> list[str]:
         """Copy local changes of the bind mounts to the sandbox. Return the error messages.
@@ -256,7 +254,7 @@ class Box:
             if self._binds and not await self._is_same_disk():
                 for _, bind in self._binds:
                     bind.forget()
-                await self.call("MakeLink", pb.MakeLinkRequest(path=MARK, target=self.sandbox.id))
+                await mark_disk(self.connection, self.sandbox.id)
             for mount, bind in self._binds:
                 try:
                     await bind.push()
@@ -284,7 +282,11 @@ class Box:
         return problems
 
     async def pull_mounts_at_exit(self) -> list[str]:
-        """Like `pull`, at the end of a run. After a failure, stop the sandbox and retry."""
+        """Like `pull`, at the end of a run. The messages include the unreported conflicts."""
+        return [*await self._pull_with_retry(), *self.take_conflicts()]
+
+    async def _pull_with_retry(self) -> list[str]:
+        """Like `pull`. After a failure, stop the sandbox and retry."""
         losses = []
         try:
             if not await self.pull():

@@ -148,6 +148,8 @@ class Engine:
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._warnings: set[str] = set()
+        #: Whether `close` could not copy back all changes of bind mounts.
+        self.has_lost_changes = False
         self.spawn(self._renew_leases())
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -262,6 +264,7 @@ class Engine:
         running = (each.box for each in self.containers.values() if each.box and each.is_running)
         for problems in await asyncio.gather(*(box.pull_mounts_at_exit() for box in running)):
             self.warn(*problems)
+            self.has_lost_changes |= bool(problems)
         # The list also has the sandboxes of builds, and sandboxes whose creation was just
         # interrupted.
         request = pb.ListSandboxesRequest(label_selector={ENGINE_LABEL: self.id})

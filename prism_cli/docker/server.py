@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker.container import EXIT_LOST
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
@@ -102,11 +103,12 @@ async def _serve(engine: Engine, listener: socket.socket, argv: list[str]) -> in
     variables = {"DOCKER_HOST": f"unix://{listener.getsockname()}", **_VARIABLES}
     server = await asyncio.start_unix_server(accept, sock=listener, backlog=_BACKLOG)
     try:
-        return await (_run_program(argv, variables) if argv else _wait_for_signal(variables))
+        status = await (_run_program(argv, variables) if argv else _wait_for_signal(variables))
     finally:
         server.close()
         for error in await engine.close():
             print_message(f"not all containers were removed; they expire soon: {error.message}")
+    return status or (EXIT_LOST if engine.has_lost_changes else 0)
 
 
 def _ending_signals() -> list[signal.Signals]:

@@ -12,9 +12,9 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.http import DockerError, refuse
-from prism_cli.docker.local_tree import LocalTree
 from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
 from prism_client.file_mounts import find_volume_conflict
+from prism_client.local_tree import LocalTree
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX

@@ -1,6 +1,8 @@
 """A connection to a cluster, for many sandboxes."""
 
+import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -12,6 +14,7 @@ from typing_extensions import Unpack
 
 from prism_client.aio.batches import create_copies, delete_all
 from prism_client.aio.building.build import BuildOptions, build_image
+from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.grading import Submission, start_grader
@@ -36,9 +39,10 @@ from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
-from prism_client.compose.copies import refuse_writable_binds
+from prism_client.compose.copies import check_writable_binds, refuse_writable_binds
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
+from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
 from prism_contract.threads import run_in_thread
 
@@ -328,7 +332,8 @@ class AsyncPrism(HintsMixin):
     ) -> AsyncIterator[dict[str, AsyncSandbox]]:
         """Start the services of a compose file, and delete them at the end of the block.
 
-        Each service is a sandbox. They reach each other by name.
+        Each service is a sandbox. They reach each other by name. Changes in writable bind mounts
+        are copied to this machine at the end of the block.
 
         Example:
             async with prism.compose("compose.yaml") as services:
@@ -345,21 +350,37 @@ class AsyncPrism(HintsMixin):
         Raises:
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
+                Or not all changes of a bind mount were copied back. That sandbox is only stopped.
         """
         check_list("profiles", profiles)
         name = options.pop("name", "")
         project = await run_in_thread(partial(read_project, file, name=name, profiles=profiles))
-        refuse_writable_binds(project, "the sandbox has only a copy")
+        if sys.platform == "win32":
+            refuse_writable_binds(project, "they cannot be copied back on Windows")
+        check_writable_binds(project)
         for warning in project.warnings:
             logger.warning("%s", warning)
-        services = await start_project(self._connection, project, options, on_output)
+        binds: list[ServiceBinds] = []
+        services = await start_project(
+            self._connection, project, options, on_output, on_binds=binds.append
+        )
+
+        async def end() -> None:
+            results = await asyncio.gather(*(each.pull() for each in binds))
+            kept = {
+                each.sandbox.id for each, problem in zip(binds, results, strict=True) if problem
+            }
+            await self.delete_many([each for each in services.values() if each.id not in kept])
+            if kept:
+                raise ClientError("; ".join(filter(None, results)))
+
         try:
             yield services
         except BaseException as error:
-            if failure := await complete(lambda: self.delete_many(services.values()), after=error):
+            if failure := await complete(end, after=error):
                 logger.warning("some services were not deleted: %s", failure)
             raise
-        await complete(lambda: self.delete_many(services.values()))
+        await complete(end)
 
     async def sandboxes(
         self, *, labels: Mapping[str, str] | None = None, all_regions: bool = False

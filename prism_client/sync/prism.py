@@ -299,7 +299,8 @@ class Prism(HintsMixin):
     ) -> AbstractContextManager[dict[str, Sandbox]]:
         """Start the services of a compose file, and delete them at the end of the block.
 
-        Each service is a sandbox. They reach each other by name.
+        Each service is a sandbox. They reach each other by name. Changes in writable bind mounts
+        are copied to this machine at the end of the block.
 
         Example:
             with prism.compose("compose.yaml") as services:
@@ -316,6 +317,7 @@ class Prism(HintsMixin):
         Raises:
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
+                Or not all changes of a bind mount were copied back. That sandbox is only stopped.
         """
         return enter(
             self._async.compose(file, profiles=profiles, on_output=on_output, **options),

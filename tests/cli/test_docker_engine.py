@@ -19,7 +19,6 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker import server
-from prism_cli.docker.binds import Bind
 from prism_cli.docker.box import Box
 from prism_cli.docker.container import Container
 from prism_cli.docker.engine import Engine
@@ -35,6 +34,7 @@ from prism_cli.docker.routes import (  # noqa: F401
     networks,
     streams,
 )
+from prism_client.aio.binds import Bind
 from prism_contract.errors import NotFoundError, PrismError
 
 _IMAGES = [
@@ -251,10 +251,10 @@ async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) 
     remote.size_bytes = 3 if event == "a full disk" else 6
     sandbox = pb.Sandbox(spec=pb.SandboxSpec(limits=pb.Limits(disk_bytes=100)))
     bind = Bind(Mock(call=AsyncMock(return_value=remote)), sandbox, str(file), "/file", [])
-    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)):
+    with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)):
         await bind.push()
     remote.size_bytes = 6
-    with patch("prism_cli.docker.binds.download", lambda *_, **__: _stream(Mock(data=b"result"))):
+    with patch("prism_client.aio.binds.download", lambda *_, **__: _stream(Mock(data=b"result"))):
         if event == "a full disk":
             full = OSError(errno.ENOSPC, "full")
             with patch("shutil.copyfileobj", side_effect=full), pytest.raises(PrismError):
@@ -348,7 +348,7 @@ async def test_a_nested_mount_hides_no_other_file_whose_name_differs_in_case(
     is_same_file = (tmp_path / "build").exists()  # as on macOS
     connection = Mock(call=AsyncMock(side_effect=[None, NotFoundError("empty")]))
     bind = Bind(connection, pb.Sandbox(), str(tmp_path), "/app", ["/app/build"])
-    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)) as run_copy:
+    with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)) as run_copy:
         await bind.push()
     assert run_copy.call_count == (1 if is_same_file else 2)  # the directory, and the file
 
@@ -414,7 +414,7 @@ async def test_all_names_of_a_file_that_a_container_has_removed_are_removed(tmp_
     files = [pb.FileInfo(path=f"/app/{name}", type=pb.FILE_TYPE_REGULAR) for name in "ab"]
     answers = [None, root, Mock(files=files), root, Mock(files=[])]
     bind = Bind(Mock(call=AsyncMock(side_effect=answers)), pb.Sandbox(), str(tmp_path), "/app", [])
-    with patch("prism_cli.docker.binds.run_copy", return_value=Mock(failed=0)):
+    with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)):
         await bind.push()
     await bind.pull(AsyncMock())
     assert not (tmp_path / "a").exists()
@@ -438,7 +438,7 @@ async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
     with (
         patch("prism_cli.docker.box.start_sandbox", return_value=(connection, pb.Sandbox())),
         patch("prism_cli.docker.box.AsyncSandbox"),
-        patch("prism_cli.docker.binds.run_copy", side_effect=lambda _, copy, **__: copy(copier)),
+        patch("prism_client.aio.binds.run_copy", side_effect=lambda _, copy, **__: copy(copier)),
     ):
         box = await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
     assert {"/real/run", "/real/lock"} <= set(box.targets)  # an export leaves them out

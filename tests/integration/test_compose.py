@@ -1,5 +1,6 @@
 """Services of a compose file on a real cluster."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -183,3 +184,37 @@ async def test_the_command_of_a_service_has_its_policies(prism: AsyncPrism, tmp_
         with pytest.raises(ComposeError, match=f"services.a.{key}: "):
             async with prism.compose(tmp_path):
                 pass
+
+
+async def test_changes_in_bind_mounts_return_at_the_end_of_the_block(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    (tmp_path / "log").write_text("start\n")
+    (tmp_path / "compose.yaml").write_text(
+        """
+        services:
+          app:
+            image: busybox:1
+            mem_limit: 64m
+            restart: always
+            command: sleep 1000
+            volumes: ["./data:/data", "./log:/log"]
+        """
+    )
+    async with prism.compose(tmp_path) as services:
+        await services["app"].exec("echo row > /data/db; echo first >> /log", check=True)
+    assert (tmp_path / "data/db").read_text() == "row\n"
+    assert (tmp_path / "log").read_text() == "start\nfirst\n"
+
+    async def change_both_sides() -> None:
+        async with prism.compose(tmp_path, name="conflict") as services:
+            await services["app"].exec("cat /data/db >> /log", check=True)
+            (tmp_path / "log").write_text("host\n")
+
+    with pytest.raises(ClientError, match="both sides have changed it"):
+        await change_both_sides()
+    assert (tmp_path / "log").read_text() == "host\n"
+    (copy,) = [each for each in os.listdir(tmp_path) if each.startswith("log.conflict-")]
+    assert (tmp_path / copy).read_text() == "start\nfirst\nrow\n"
+    (kept,) = await prism.sandboxes(labels={"compose": "conflict"})
+    assert kept.state == "STOPPED"

@@ -482,6 +482,34 @@ def test_no_file_of_the_user_is_deleted_if_a_copy_fails(
     assert os.listdir(tmp_path) == ["data"]
 
 
+@pytest.mark.parametrize("ending", ["exec", "stop"])
+def test_a_file_that_both_sides_change_is_kept_twice_and_is_an_error(
+    client: docker.DockerClient, tmp_path: Path, ending: str
+) -> None:
+    for name in ("log", "same", "mode"):
+        (tmp_path / name).write_text("start\n")
+    writes = "cd /m; for n in log same mode; do echo container >> $n; done"
+    script = ["sh", "-c", f"{writes}; echo done; exec sleep 1000"]
+    box = client.containers.run(IMAGE, script, detach=True, volumes=[f"{tmp_path}:/m"])
+    wait_for("the writes", box.logs)
+    (tmp_path / "log").write_text("start\nhost\n")
+    (tmp_path / "same").write_text("start\ncontainer\n")
+    (tmp_path / "mode").chmod(0o600)
+    if ending == "exec":
+        status, said = box.exec_run("true")
+        assert status == 255
+        assert shell(box, "cat /m/log") == "start\nhost\n"
+    else:
+        box.stop()
+        said = box.logs()
+    box.remove(force=True)
+    (copy,) = tmp_path.glob("*.conflict-*")
+    assert f"log: both sides have changed it; the container's version is in {copy}" in said.decode()
+    assert (tmp_path / "log").read_text() == "start\nhost\n"
+    assert copy.read_text() == "start\ncontainer\n"
+    assert (tmp_path / "mode").read_text() == "start\ncontainer\n"
+
+
 def test_a_chown_does_not_undo_an_edit_of_the_user(
     client: docker.DockerClient, tmp_path: Path
 ) -> None:

@@ -10,10 +10,11 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.box import MARK, Box, link_target
+from prism_cli.docker.box import Box, link_target
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
+from prism_client.aio.binds import MARK
 from prism_contract.errors import NotFoundError, PrismError
 from prism_formats.archive.entry import END, Entry, Kind, encode
 

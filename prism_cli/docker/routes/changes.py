@@ -5,9 +5,9 @@ from typing import Final
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_cli.docker.box import MARK
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call
+from prism_client.aio.binds import MARK
 from prism_client.aio.snapshot_files import list_changes
 
 #: Docker's `Kind` of a path that was changed.

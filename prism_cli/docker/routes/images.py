@@ -9,7 +9,6 @@ from typing import IO, Any, Final
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_cli.docker.box import MARK
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse, status_of
 from prism_cli.docker.images import (
@@ -22,6 +21,7 @@ from prism_cli.docker.images import (
 from prism_cli.docker.routes import blanks
 from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters, format_time
+from prism_client.aio.binds import MARK
 from prism_client.aio.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import new_request_id

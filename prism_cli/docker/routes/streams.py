@@ -334,6 +334,11 @@ async def _finish(
             text = f"the command has ended with status {exit_code}, but the copy of its bind mounts"
             await send(STDERR, f"Prism: {text} has failed: {loss.message}\n".encode())
             exit_code = EXIT_LOST
+        # Nobody reads the result of a detached command, so a later one reports the conflicts.
+        for conflict in box.take_conflicts() if send is not _drop else ():
+            engine.warn(conflict)
+            await send(STDERR, f"Prism: {conflict}\n".encode())
+            exit_code = exit_code or EXIT_LOST
     _end(execution, exit_code)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
+from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import (
     check_command,
@@ -58,6 +60,7 @@ async def start_project(
     on_create: Callable[[str], None] = lambda _: None,
     before_command: Callable[[str, AsyncSandbox], Awaitable[None]] | None = None,
     waits_for_quiet: bool = False,
+    on_binds: Callable[[ServiceBinds], None] | None = None,
 ) -> dict[str, AsyncSandbox]:
     """Start all services, and wait until they are healthy. If one fails, delete all.
 
@@ -71,6 +74,8 @@ async def start_project(
         before_command: Called with the name and the sandbox of each service, after its files are
             copied and before its command starts.
         waits_for_quiet: Also wait for services without a health check; see `wait_until_quiet`.
+        on_binds: Called with the writable bind mounts of each service, whose changes the caller
+            must copy back. If None, these mounts are only copies.
 
     Returns:
         The sandbox of each service, in the order of the project.
@@ -80,7 +85,7 @@ async def start_project(
     """
     if unknown := options.keys() - _PROJECT_OPTIONS:
         raise TypeError(f"a project has no option {', '.join(sorted(unknown))}")
-    start = _Start(connection, project, options, on_output, on_create)
+    start = _Start(connection, project, options, on_output, on_create, on_binds)
     try:
         await start.find_volumes()
         for service in project.services:
@@ -148,12 +153,14 @@ class _Start:
         options: SandboxOptions,
         on_output: Callable[[str], None],
         on_create: Callable[[str], None],
+        on_binds: Callable[[ServiceBinds], None] | None,
     ) -> None:
         self._connection = connection
         self._project = project
         self._options = options
         self._on_output = on_output
         self._on_create = on_create
+        self._on_binds = on_binds
         self.sandboxes: dict[str, AsyncSandbox] = {}
         #: Image of each service that was built.
         self._built: dict[str, str] = {}
@@ -267,7 +274,15 @@ class _Start:
         sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
         if service.architecture:
             await self._check_architecture(service, created[1].node_id)
-        await copy_files(sandbox, service)
+        if self._on_binds is not None and service.writable_binds:
+            bound = {each.target for each in service.writable_binds}
+            others = tuple(each for each in service.files if each.target not in bound)
+            await copy_files(sandbox, replace(service, files=others))
+            binds = ServiceBinds(*created, service)
+            await binds.push()
+            self._on_binds(binds)
+        else:
+            await copy_files(sandbox, service)
         if service.working_dir and not await sandbox.files.exists(service.working_dir):
             await sandbox.files.make_directory(service.working_dir)
             # If the image has no `chown`, the directory stays owned by root.

@@ -18,8 +18,8 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import Call
-from prism_cli.docker.local_tree import LocalTree
 from prism_cli.docker.routes import containers, networks, streams, system, volumes  # noqa: F401
+from prism_client.local_tree import LocalTree
 from prism_contract.errors import NotFoundError, PrismError
 
 #: Builds, images and archives are left out: they use the network and the files of this machine.

@@ -14,11 +14,11 @@ from typing import IO, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.local_tree import DIRECTORY, FILE, FILES_MAX, LINK, Entry, LocalTree, Tree
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.streams.downloads import download
 from prism_client.errors import ClientError
+from prism_client.local_tree import DIRECTORY, FILE, FILES_MAX, LINK, Entry, LocalTree, Tree
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError
 from prism_contract.threads import run_in_thread
 from prism_formats.archive.parts import Part
@@ -27,13 +27,15 @@ from prism_formats.archive.parts import Part
 _CALLS_MAX: Final = 8
 #: The highest user id that exists in a sandbox.
 _USER_ID_MAX: Final = 65_534
-#: Limit for the total length of all paths of a mount. A container chooses the paths, and the engine
+#: Limit for the total length of all paths of a mount. A container chooses the paths, and the client
 #: keeps them in memory.
 _PATHS_LENGTH_MAX: Final = 128 * FILES_MAX
 _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use a volume"
 #: The copy of a file that both sides have changed has at most this much of the file's name. With
 #: its suffix, it stays within the 255 bytes of a name.
 _CONFLICT_NAME_MAX: Final = 50
+#: A marker symlink in a sandbox with bind mounts. If it is missing, the sandbox has a new disk.
+MARK: Final = "/.prism-mounts"
 
 #: Error messages by path.
 _Problems = dict[str, str]
@@ -395,6 +397,22 @@ class Bind:
         _set(self._local_state, path, self._local.find(path))
 
 
+async def mark_disk(connection: Connection, sandbox: str) -> None:
+    """Mark the disk of a sandbox as the one that receives the files of its mounts."""
+    request = pb.MakeLinkRequest(sandbox=sandbox, path=MARK, target=sandbox)
+    await connection.call(lambda stubs: stubs.sandboxes.MakeLink, request)
+
+
+async def is_same_disk(connection: Connection, sandbox: str) -> bool:
+    """Return whether a sandbox still has the disk that was marked."""
+    request = pb.StatFileRequest(sandbox=sandbox, path=MARK)
+    try:
+        marker = await connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
+    except NotFoundError:
+        return False
+    return bool(marker.link_target == sandbox)
+
+
 def _set(tree: Tree, path: str, entry: Entry | None) -> None:
     if entry is None:
         tree.pop(path, None)
@@ -425,7 +443,7 @@ def _raise_first(problems: _Problems) -> None:
 
 
 def _keeps_owners() -> bool:
-    return max(os.getuid(), os.getgid()) <= _USER_ID_MAX
+    return max(os.getuid(), os.getgid()) <= _USER_ID_MAX  # type: ignore[attr-defined, unused-ignore]
 
 
 async def put_directory(

@@ -9,6 +9,7 @@ import posixpath
 import secrets
 import shutil
 import stat
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Final, NamedTuple
@@ -24,11 +25,17 @@ from prism_formats.archive.parts import Part
 DIRECTORY = pb.FILE_TYPE_DIRECTORY
 FILE = pb.FILE_TYPE_REGULAR
 LINK = pb.FILE_TYPE_SYMLINK
-#: Maximum number of files in one mount. The engine keeps two lists of them in memory.
+#: Maximum number of files in one mount. The client keeps two lists of them in memory.
 FILES_MAX: Final = 500_000
 _KINDS: Final = {stat.S_IFDIR: DIRECTORY, stat.S_IFREG: FILE, stat.S_IFLNK: LINK}
+if sys.platform == "win32":  # there, this module is imported but not used
+    _DIRECTORY = _NO_FOLLOW = _NO_BLOCK = 0
+else:
+    _DIRECTORY = os.O_DIRECTORY
+    _NO_FOLLOW = os.O_NOFOLLOW
+    _NO_BLOCK = os.O_NONBLOCK
 #: With O_PATH, the parent directories of a path do not need read permission.
-_TRAVERSE_FLAGS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
+_TRAVERSE_FLAGS: Final = getattr(os, "O_PATH", os.O_RDONLY) | _DIRECTORY | _NO_FOLLOW
 
 
 class Entry(NamedTuple):
@@ -73,7 +80,7 @@ class LocalTree:
     @contextmanager
     def _opened(self, path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
         with self._open_parent(path) as (directory, name):
-            flags |= os.O_NOFOLLOW | os.O_NONBLOCK
+            flags |= _NO_FOLLOW | _NO_BLOCK
             descriptor = os.open(name, flags, 0o600, dir_fd=directory)
         try:
             yield descriptor
@@ -100,7 +107,7 @@ class LocalTree:
     def case_variants(self, path: str) -> set[str]:
         """Return the other files in the directory of a path whose names differ only in case."""
         parent, name = posixpath.split(path)
-        with suppress(OSError), self._opened(parent, os.O_DIRECTORY) as directory:
+        with suppress(OSError), self._opened(parent, _DIRECTORY) as directory:
             names = {each for each in os.listdir(directory) if each.casefold() == name.casefold()}
             # If a name exists but is not listed, the file system is case-insensitive.
             if name in names or _read_entry(directory, name) is None:
@@ -120,7 +127,7 @@ class LocalTree:
         waiting = [""] if root and root.kind == DIRECTORY else []
         while waiting:
             path = waiting.pop()
-            with suppress(FileNotFoundError), self._opened(path, os.O_DIRECTORY) as directory:
+            with suppress(FileNotFoundError), self._opened(path, _DIRECTORY) as directory:
                 for name in os.listdir(directory):
                     child = posixpath.join(path, name)
                     if not is_hidden(child) and (entry := _read_entry(directory, name)):
@@ -174,20 +181,20 @@ class LocalTree:
         elif content is None:
             with suppress(FileExistsError), self._open_parent(path) as (directory, name):
                 os.mkdir(name, dir_fd=directory)
-            with suppress(PermissionError), self._opened(path, os.O_DIRECTORY) as descriptor:
+            with suppress(PermissionError), self._opened(path, _DIRECTORY) as descriptor:
                 special_bits = os.fstat(descriptor).st_mode & (stat.S_ISVTX | stat.S_ISGID)
-                os.fchmod(descriptor, entry.mode | stat.S_IRWXU | special_bits)
+                os.chmod(descriptor, entry.mode | stat.S_IRWXU | special_bits)
         else:
             if old is not None:
                 # Clear the setuid bit first, so that it never applies to the new content.
                 with suppress(PermissionError), self._opened(path) as descriptor:
-                    os.fchmod(descriptor, old.mode | stat.S_IWUSR)
+                    os.chmod(descriptor, old.mode | stat.S_IWUSR)
             flags = os.O_TRUNC if old else os.O_CREAT | os.O_EXCL
             with self._opened(path, os.O_WRONLY | flags) as descriptor:
                 with open(descriptor, "wb", closefd=False) as file:
                     shutil.copyfileobj(content, file)
                 with suppress(PermissionError):  # it belongs to another user
-                    os.fchmod(descriptor, entry.mode)
+                    os.chmod(descriptor, entry.mode)
                     os.utime(descriptor, ns=(entry.modify_ns, entry.modify_ns))
 
     def _has_hard_links(self, path: str) -> bool:
