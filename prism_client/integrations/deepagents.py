@@ -11,7 +11,8 @@ Example:
         print(answer["messages"][-1].text)
 """
 
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from deepagents.backends.protocol import (
     ExecuteResponse,
@@ -25,6 +26,7 @@ from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.faults import FaultLatch
+from prism_client.integrations.idle import call_awake
 from prism_client.integrations.results import memory_note, with_usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.event_loop import run, run_from_loop
@@ -38,7 +40,7 @@ _FILE_ERRORS: Final = {
     "Not a directory": "invalid_path",
     "Permission denied": "permission_denied",
 }
-#: This idle timeout deletes the sandbox of a program that has crashed, but is long enough for a
+#: This idle timeout stops the sandbox of a program that has crashed, but is long enough for a
 #: person who takes a break.
 _IDLE_TIMEOUT_S: Final = 24 * 3600
 #: Exit status of a command that timed out. The program `timeout` uses the same status.
@@ -56,14 +58,15 @@ class PrismSandbox(BaseSandbox):
 
     Args:
         sandbox: The sandbox to use. Its image needs python3. Default: a new one, with the system
-            directories of its node, which is deleted after a day without use.
+            directories of its node, which stops after a day without use. It keeps its files, and
+            the next call starts it again.
         user: NAME, UID, NAME:GROUP or UID:GID that runs the commands and owns the files. Default:
             the user of the image, usually root.
         command_timeout: Time after which a command is killed if the agent gives no limit: seconds,
             or text such as "30m". 0: never.
 
     Example:
-        sandbox = Sandbox.create("python:3.12-slim", memory="4Gi", idle_timeout="1h")
+        sandbox = Sandbox.create("python:3.12-slim", idle_timeout="1h", on_idle="stop")
         backend = PrismSandbox(sandbox)
     """
 
@@ -75,7 +78,7 @@ class PrismSandbox(BaseSandbox):
         command_timeout: float | str = "30m",
     ) -> None:
         self._command_timeout = to_seconds("command_timeout", command_timeout)
-        self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S)
+        self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S, on_idle="stop")
         self._async = self.sandbox._async
         self._user = user
         self._faults = FaultLatch()
@@ -112,18 +115,21 @@ class PrismSandbox(BaseSandbox):
         """Run a shell command, as `execute` does."""
         return await run_from_loop(self._execute(command, timeout))
 
+    async def _exec(self, argv: list[str], **options: Any) -> Result:
+        with self._faults.guard():
+            call = partial(self._async.exec, argv, user=self._user, **options)
+            return await call_awake(self._async, call)
+
     async def _execute(self, command: str, timeout: float | None) -> ExecuteResponse:
         limit = self._command_timeout if timeout is None else timeout
         try:
-            with self._faults.guard():
-                result = await self._async.exec(
-                    # The output has both streams in the order in which they were written.
-                    bash_or_sh("-c", command, before="exec 2>&1"),
-                    user=self._user,
-                    timeout=limit or None,
-                    output_limit=OUTPUT_LIMIT_BYTES,
-                    listed_argv=["sh", "-c", command],
-                )
+            result = await self._exec(
+                # The output has both streams in the order in which they were written.
+                bash_or_sh("-c", command, before="exec 2>&1"),
+                timeout=limit or None,
+                output_limit=OUTPUT_LIMIT_BYTES,
+                listed_argv=["sh", "-c", command],
+            )
         except ExecTimeoutError as error:
             note = f"The command was killed, because it took longer than {limit:g} seconds."
             return _to_response(error.result, _TIMEOUT_STATUS, note)
@@ -192,18 +198,16 @@ class PrismSandbox(BaseSandbox):
             return None, "invalid_path"
         read = ["head", "-c", str(READ_LIMIT_BYTES + 1), path]
         try:
-            with self._faults.guard():
-                result = await self._async.exec(
-                    read if data is None else ["sh", "-c", _WRITE, "sh", path],
-                    input=data,
-                    user=self._user,
-                    env={"LC_ALL": "C"},
-                    timeout=self._command_timeout or None,  # a pipe would block forever
-                    output_limit=READ_LIMIT_BYTES + 1,
-                    # A read is not a helper command: it must fail if the sandbox was restored to
-                    # earlier files.
-                    listed_argv=["read" if data is None else "write", path],
-                )
+            result = await self._exec(
+                read if data is None else ["sh", "-c", _WRITE, "sh", path],
+                input=data,
+                env={"LC_ALL": "C"},
+                timeout=self._command_timeout or None,  # a pipe would block forever
+                output_limit=READ_LIMIT_BYTES + 1,
+                # A read is not a helper command: it must fail if the sandbox was restored to
+                # earlier files.
+                listed_argv=["read" if data is None else "write", path],
+            )
         except ExecTimeoutError as error:
             return None, error.message
         if len(result.stdout_bytes) > READ_LIMIT_BYTES:

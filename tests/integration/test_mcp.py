@@ -4,14 +4,19 @@ import asyncio
 import re
 import sys
 import urllib.request
+from collections.abc import Callable
+from unittest.mock import Mock
 
+import pytest
 from mcp import Client
 from mcp.client.stdio import StdioServerParameters, stdio_client
 from mcp_types import ImageContent, TextContent
 
+from prism_client import Sandbox
+from tests.client.test_integrations import create_executor, load
 from tests.rigs import programs
 from tests.rigs.shared import Project
-from tests.rigs.waiting import until_result
+from tests.rigs.waiting import until_result, wait_for
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -140,3 +145,26 @@ async def test_an_idle_sandbox_stops_and_the_next_calls_start_it(project: Projec
         assert any("its programs have ended" in text for text in texts)
         await until_result(sandbox.info, lambda it: it.state == "STOPPED")
         assert await model.use("delete_sandbox") == f"Deleted sandbox {model.sandbox}."
+
+
+def _deepagents(sandbox: Sandbox) -> Callable[[], str]:
+    framework = Mock(BaseSandbox=object, ExecuteResponse=Mock)
+    modules = "deepagents.backends.protocol deepagents.backends.sandbox"
+    backend = load("deepagents.py", framework, modules)["PrismSandbox"](sandbox)
+    return lambda: backend.execute("cat /workspace/a").output
+
+
+def _smolagents(sandbox: Sandbox) -> Callable[[], str]:
+    executor = create_executor(sandbox, Mock(CodeOutput=Mock))
+    return lambda: executor.run_code_raise_errors("open('/workspace/a').read()").output
+
+
+@pytest.mark.parametrize("connect", [_deepagents, _smolagents])
+def test_other_integrations_also_start_an_idle_sandbox(
+    project: Project, connect: Callable[[Sandbox], Callable[[], str]]
+) -> None:
+    with project.blocking_client() as prism, prism.create(idle_timeout=2, on_idle="stop") as box:
+        box.files.write("/workspace/a", "kept")
+        read = connect(box)
+        wait_for("the idle stop", lambda: box.info().state == "STOPPED")
+        assert "kept" in read()

@@ -19,15 +19,13 @@ from pydantic import Field
 from prism_client import AsyncExec, AsyncSandbox, NotFoundError, PrismError, SandboxRestoredError
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.forwarding import PortForwarder, create_url
-from prism_client.aio.lifecycle import create_sandbox, find_sandbox
+from prism_client.aio.lifecycle import create_sandbox, find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
-from prism_client.aio.watching import wait_until
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
-from prism_contract.errors import WrongStateError
 
 #: Returns the address at which a port of a sandbox can be reached.
 Expose = Callable[[Connection, pb.Sandbox, int], Awaitable[str]]
@@ -407,8 +405,8 @@ class Tools:
     async def _locate(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
         """Find a sandbox, and start it if it has stopped because it was idle."""
         connection, record = await self._look_up(sandbox)
-        if record.reason == "IDLE_TIMEOUT" and record.spec.on_idle == pb.ON_IDLE_STOP:
-            record = await _wake(connection.to(record), record)
+        if is_stopped_as_idle(record):
+            record = await start_again(connection.to(record), record)
             notes.get([]).append(_WOKEN)
         return connection, record
 
@@ -420,21 +418,6 @@ class Tools:
             if error.cause not in ("", REQUESTED):
                 text = error.message.removeprefix("sandbox: ")
             raise ToolError(f"{text}. See list_sandboxes, or create a new one") from None
-
-
-async def _wake(connection: Connection, record: pb.Sandbox) -> pb.Sandbox:
-    """Start a sandbox that is stopped or stopping. Parallel calls may do this at the same time."""
-    epoch = record.epoch
-    stopped = pb.SANDBOX_STATE_STOPPED
-    record = await wait_until(connection, record, stopped, is_enough=lambda it: it.epoch > epoch)
-    request = pb.StartSandboxRequest(sandbox=record.id)
-    try:
-        record = await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
-    except WrongStateError:
-        _, record = await find_sandbox(connection, record.id)
-        if record.epoch == epoch:
-            raise
-    return await wait_until(connection, record, pb.SANDBOX_STATE_READY)
 
 
 async def _read_patch(connection: Connection, sandbox_id: str, path: str) -> list[str]:

@@ -2,9 +2,9 @@
 
 import base64
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from io import BytesIO
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import PIL.Image
 from smolagents.local_python_executor import CodeOutput
@@ -13,10 +13,12 @@ from smolagents.remote_executors import RemotePythonExecutor
 from smolagents.tools import get_tools_definition_code
 from smolagents.utils import AgentError, truncate_content
 
-from prism_client import InvalidArgumentError, Sandbox
+from prism_client import InvalidArgumentError, PrismError, Sandbox
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.faults import FaultLatch
+from prism_client.integrations.idle import is_idle_stop, start_if_idle
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError
+from prism_client.sync.event_loop import run
 
 #: Maximum output that an agent gets from one step, as with the local executor of smolagents.
 _OUTPUT_CHARACTERS_MAX: Final = 50_000
@@ -27,12 +29,13 @@ _PIP_SETTINGS: Final = {
     "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     "PIP_ROOT_USER_ACTION": "ignore",
 }
-#: This idle timeout deletes the sandbox of a crashed program. While the program runs, its Python
+#: This idle timeout stops the sandbox of a crashed program. While the program runs, its Python
 #: session keeps the sandbox busy.
 _IDLE_TIMEOUT_S: Final = 3600
 #: smolagents imports these packages for each agent, but needs them only for images and arrays in
 #: answers.
 _OPTIONAL_PACKAGES: Final = frozenset({"PIL", "numpy"})
+_Result = TypeVar("_Result")
 
 
 class PrismExecutor(RemotePythonExecutor):
@@ -46,7 +49,7 @@ class PrismExecutor(RemotePythonExecutor):
         allow_pickle: Also accept final answers that only pickle can transfer. Reading them runs
             code of the sandbox on this machine: use it only with code that you trust.
         sandbox: The sandbox to use. Its image needs python3. Default: a new one, with the system
-            directories of its node.
+            directories of its node, which stops if it is idle, and starts again for the next code.
         code_timeout: Time after which the code of a step is interrupted: seconds, or text such as
             "5m". 0: never.
 
@@ -71,7 +74,7 @@ class PrismExecutor(RemotePythonExecutor):
         self._faults = FaultLatch()
         self._variables: dict[str, Any] = {}
         self._tools: dict[str, Any] = {}
-        self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S)
+        self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S, on_idle="stop")
         try:
             self.installed_packages = self.install_packages(self.additional_imports)
         except BaseException:
@@ -102,8 +105,19 @@ class PrismExecutor(RemotePythonExecutor):
             ExecError: pip failed, perhaps because the sandbox has no network.
         """
         if additional_imports:
-            self.sandbox.exec([*_PIP, *additional_imports], env=_PIP_SETTINGS, check=True)
+            command = [*_PIP, *additional_imports]
+            self._call_awake(lambda: self.sandbox.exec(command, env=_PIP_SETTINGS, check=True))
         return additional_imports
+
+    def _call_awake(self, call: Callable[[], _Result]) -> _Result:
+        """Like `call_awake`, for a blocking call."""
+        try:
+            return call()
+        except PrismError as error:
+            if not is_idle_stop(error):
+                raise
+        run(start_if_idle(self.sandbox._async))
+        return call()
 
     def send_variables(self, variables: dict[str, Any]) -> None:
         """Set variables for the code."""
@@ -137,7 +151,7 @@ class PrismExecutor(RemotePythonExecutor):
         """
         if self._session is None:
             with self._faults.guard():
-                self._session = PythonSession(self.sandbox)
+                self._session = self._call_awake(lambda: PythonSession(self.sandbox))
             # An earlier process has ended, so restore its variables and tools.
             if self._tools:
                 self.send_variables(self._variables)
