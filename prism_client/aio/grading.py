@@ -6,13 +6,13 @@ module writes a new archive, which has only validated paths, the contents of fil
 """
 
 import heapq
-import logging
 import posixpath
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Final, NamedTuple
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -41,8 +41,6 @@ from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
-
-logger = logging.getLogger(__name__)
 
 #: Default size limit for the files of a submission, which this process keeps in memory.
 SUBMISSION_BYTES_MAX: Final = 64 * MIB
@@ -84,7 +82,7 @@ class Submission:
         directories: The new directories.
         removed: The paths that were removed, or replaced by a file of another type.
         ignored: The other changes, unless `exclude` names them: those outside the allowed paths,
-            symbolic links that lead out of them, and special files. A grader does not get them.
+            and special files. A grader does not get them.
         parent: The last step of the model's sandbox, which becomes the parent of the grader. None
             if that sandbox has no history.
         settings: The settings that a grader inherits from the snapshot, encoded.
@@ -171,7 +169,9 @@ async def take_submission(
         ]
         files = {it.path: reader.files[it.path] for it in accepted if it.path in reader.files}
         targets = {it.path: reader.links[it.path] for it in new_links if it.path in reader.links}
-        links = await choose_links(targets, accepted, task, _link_rule(allowed, patterns))
+        is_excluded = partial(_is_excluded, patterns=patterns, known={})
+        may_pass = _link_rule(allowed, patterns)
+        links = await choose_links(targets, accepted, task, may_pass, is_excluded)
     except PrismError as error:
         raise _classify_error(error) from None
     excluded: dict[str, bool] = {}
@@ -181,7 +181,8 @@ async def take_submission(
         if _is_new_link(it) and _is_in(it.path, allowed)
         if not _is_excluded(it.path, patterns, excluded)
     ]
-    accepted += _report_dropped(allowed_links, {it.path for it in links})
+    _check_links(allowed_links, {it.path for it in links})
+    accepted += allowed_links
     accepted_paths = {it.path for it in accepted}
     others = (path for path in map(path_of, changes) if path not in accepted_paths)
     return Submission(
@@ -227,24 +228,14 @@ def _link_rule(allowed: Collection[str], patterns: Sequence[str]) -> Callable[[s
     return may_pass
 
 
-def _report_dropped(links: Sequence[pb.Change], chosen: Collection[str]) -> list[pb.Change]:
-    """Return the changes of the chosen links, and report the others.
-
-    Raises:
-        SubmissionError: A grader would get the task's version in place of a link.
-    """
-    dropped = [it for it in links if it.path not in chosen]
-    if replacing := next((it for it in dropped if it.type != pb.CHANGE_TYPE_ADDED), None):
-        text = f"{replacing.path} was replaced by a link that a grader may not get"
-        raise SubmissionError(text)
-    if dropped:
-        logger.warning(
-            "Prism: the grader does not get %d links that lead out of the allowed paths, such as "
-            "%r; allow their targets, or exclude the links",
-            len(dropped),
-            dropped[0].path,
+def _check_links(links: Sequence[pb.Change], chosen: Collection[str]) -> None:
+    """Raise `SubmissionError` if a grader would lack a link, which could change the reward."""
+    if refused := next((it for it in links if it.path not in chosen), None):
+        what = "is" if refused.type == pb.CHANGE_TYPE_ADDED else "was replaced by"
+        raise SubmissionError(
+            f"{refused.path} {what} a link that a grader may not get; allow its target, or "
+            "exclude the link"
         )
-    return [it for it in links if it.path in chosen]
 
 
 def _times(

@@ -56,6 +56,8 @@ class TaskLinks:
         self._files = AsyncSnapshotFiles(connection, snapshot)
         self._targets: dict[str, str] = {}
         self._directories = {"/"}
+        #: The executable regular files that `read` has seen.
+        self.programs: set[str] = set()
         self._calls = 0
 
     async def read(self, path: str) -> str:
@@ -83,6 +85,8 @@ class TaskLinks:
         self._targets[path] = info.link_target
         if info.type == "directory":
             self._directories.add(path)
+        elif info.type == "file" and info.mode & 0o111:
+            self.programs.add(path)
 
     def with_changes(self, listed: pb.ListChangesResponse) -> ReadLink:
         """Return a `read` that makes no call for paths whose type the changes already show."""
@@ -140,9 +144,11 @@ async def choose_links(
     accepted: Sequence[pb.Change],
     task: TaskLinks,
     may_pass: Callable[[str], bool],
+    is_excluded: Callable[[str], bool],
 ) -> list[SubmittedLink]:
     """Return the links of a model that lead only to and through paths that it may change.
 
+    A link may also lead to a program of the task, as those of a virtual environment do.
     They are followed in the files that the grader will have, because a model can fake its own.
 
     Args:
@@ -150,6 +156,7 @@ async def choose_links(
         accepted: All other changes that a grader gets.
         task: The links of the task.
         may_pass: Returns whether a link may lead to a path.
+        is_excluded: Returns whether the caller has excluded a path.
     """
     overwritten = {
         it.path
@@ -172,7 +179,10 @@ async def choose_links(
         if ".." in dropwhile(lambda it: it in (".", ".."), target.split("/")):
             continue  # it would depend on the type of a file, which a model can fake
         route = await _follow(posixpath.dirname(path), target, read)
-        if route is not None and all(map(may_pass, route)):
+        if route is None:
+            continue
+        is_program = route[-1] in task.programs and not any(map(is_excluded, route))
+        if is_program or all(map(may_pass, route)):
             links.append(SubmittedLink(path, target, tuple(route)))
     # A route has all the links of the links in it, so one pass is enough.
     dropped = targets.keys() - {it.path for it in links}

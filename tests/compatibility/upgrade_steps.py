@@ -24,8 +24,7 @@ class BrokenExample(NamedTuple):
 BROKEN_EXAMPLES: Final[tuple[BrokenExample, ...]] = (
     BrokenExample(
         "docs/examples/rollouts.py",
-        "A submission that replaces a file of the task by a link to outside the allowed paths is a "
-        "`SubmissionError`",
+        "A submission with a link to outside the allowed paths is a `SubmissionError`",
         old="another file (ignored: /repo/idna/core.py)",
         new="another file",
     ),

@@ -33,6 +33,8 @@ for f in a b file old/deep/c kept/conftest.py kept/d dir/e ../tests/t ../setup /
 do echo task > $f; done
 ln -s /outside out; ln -s /outside/secret to-file; ln -s /outside to-remove
 ln -s repo /app; ln -s loop /loop
+mkdir /tools; printf '#!/bin/sh\\necho program' > /tools/run3; chmod +x /tools/run3
+ln -s run3 /tools/run
 """
 UNTOUCHED = "find /outside /repo/tests /repo/setup -printf '%p %y %m %U\\n' | sort; cat /outside/*"
 
@@ -144,9 +146,7 @@ async def test_a_grader_has_the_owners_of_the_task_and_no_removed_package(
 @pytest.mark.parametrize(
     "script",
     [
-        "ln -s /outside new; ln -s /repo/tests/t t; echo model > new/secret",
-        "ln -s out/secret x; ln -s to-file y; ln -s y z; ln -s .. up; ln -s up/src/a back",
-        "ln -s kept/conftest.py x; ln -s out/../tests/t y; ln -s self self",
+        "echo model > out/secret",
         "rm out; mkdir out; echo model > out/secret",
         "rm to-file to-remove; echo model > to-file",
         "ln /outside/secret hard; echo model > hard; chmod 777 hard",
@@ -189,6 +189,32 @@ async def test_changes_that_cannot_be_graded_are_the_fault_of_the_model(
     assert refused.value.retry is None
 
 
+@pytest.mark.parametrize(
+    "target",
+    [
+        *("/outside", "/repo/tests/t", "/missing", "out/secret", "to-file", ".."),
+        *("kept/conftest.py", "out/../tests/t", "new", "/outside/fake"),
+    ],
+)
+async def test_a_link_that_a_grader_may_not_get_is_an_error(
+    prism: AsyncPrism, untouched: str, target: str
+) -> None:
+    with pytest.raises(SubmissionError, match="/repo/src/new is a link"):
+        await submit(prism, f"cp /bin/true /outside/fake; ln -s {target} new")
+
+
+async def test_a_grader_gets_links_to_programs_of_the_task(
+    prism: AsyncPrism, untouched: str
+) -> None:
+    script = "mkdir bin; ln -s /tools/run bin/run; ln -s run bin/again"
+    async with prism.create_grader(await submit(prism, script)) as grader:
+        assert (await grader.exec("/repo/src/bin/again")).stdout == "program\n"
+    async with prism.create(snapshot="task") as sandbox:
+        await sandbox.exec(script, cwd="/repo/src", check=True)
+        with pytest.raises(SubmissionError, match="is a link"):
+            await sandbox.submission("task", ["/repo/src"], exclude=["/tools"])
+
+
 @pytest.mark.parametrize("path", ["/app/src", "/app", "/app/src/a"])
 @pytest.mark.parametrize("more", ["", "rm /app", "ln -sfn /outside /app; echo model > /app/a"])
 async def test_paths_lead_through_the_links_of_the_task_and_not_of_the_model(
@@ -209,17 +235,16 @@ async def test_paths_lead_through_the_links_of_the_task_and_not_of_the_model(
 
 
 async def test_a_grader_gets_the_links_that_stay_in_the_allowed_paths(
-    prism: AsyncPrism, untouched: str, caplog: pytest.LogCaptureFixture
+    prism: AsyncPrism, untouched: str
 ) -> None:
     script = (
         "echo new > new; ln -sf new a; ln -sfn dir out; ln -s ../a dir/up; ln -s /repo/src/out/e e;"
-        "rm -r old; ln -s dir old; ln -s /outside/secret leak"
+        "rm -r old; ln -s dir old"
     )
     submission = await submit(prism, script)
-    assert submission.ignored == ["/repo/src/leak"]
-    assert "/repo/src/leak" in caplog.text
+    assert submission.ignored == []
     async with prism.create_grader(submission) as grader:
-        result = await grader.exec("cat a old/up e; readlink a out; ls leak", cwd="/repo/src")
+        result = await grader.exec("cat a old/up e; readlink a out", cwd="/repo/src")
         assert result.stdout.split() == ["new", "new", "task", "new", "dir"]
 
 
