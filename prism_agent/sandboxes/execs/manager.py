@@ -38,6 +38,9 @@ _SILENT: Final = "the sandbox's supervisor does not answer"
 _THROTTLING_SAMPLE_S: Final = 0.5
 #: How long a call waits for a late exec that cannot be withdrawn any more.
 _TAKEN_TIMEOUT_S: Final = 60.0
+#: The exec of a cancelled call is late after this time. A broken connection also cancels calls, and
+#: their withdrawal should not race with a supervisor that is simply starting them.
+_CANCEL_GRACE_S: Final = 0.5
 
 
 class ExecManager(ExecTracker):
@@ -62,6 +65,8 @@ class ExecManager(ExecTracker):
 
     async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
+
+        After a cancellation, the command is withdrawn unless its start begins at once.
 
         Args:
             start: The request.
@@ -91,28 +96,41 @@ class ExecManager(ExecTracker):
                 raise (
                     SandboxGoneError(_SILENT) if isinstance(error, TimeoutError) else error
                 ) from None
+        except asyncio.CancelledError:
+            # Nobody would learn of its start. A repeated request sends the command again.
+            if exec_ is not None:
+                asyncio.get_running_loop().call_later(_CANCEL_GRACE_S, self._withdraw, exec_)
+            raise
         if exec_.start_errno:
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
 
     async def _starts_after_all(self, exec_: Exec) -> bool:
         """Withdraw a late exec. If the supervisor has just taken it, wait for its start instead."""
-        number = exec_.record.number
-        if exec_.not_received or self._channel is None:
+        if exec_.not_received or self._channel is None or self._withdraw(exec_):
             return False
-        if self._channel.withdraw(number, exec_.ring_path):
-            self._cancel_timers(exec_)
-            self._drop(exec_)
-            exec_.not_received = True
-            exec_.notify()
-        else:
-            with suppress(TimeoutError):
-                end_s = asyncio.get_running_loop().time() + _TAKEN_TIMEOUT_S
-                await self._wait_for_start(exec_, end_s)
-                return not exec_.not_received
+        with suppress(TimeoutError):
+            end_s = asyncio.get_running_loop().time() + _TAKEN_TIMEOUT_S
+            await self._wait_for_start(exec_, end_s)
+            return not exec_.not_received
         # For a supervisor that has stalled in the middle of the start.
-        self.link.send(Message(Request.SIGNAL, number, SIGKILL))
+        self.link.send(Message(Request.SIGNAL, exec_.record.number, SIGKILL))
         return False
+
+    def _withdraw(self, exec_: Exec) -> bool:
+        """Drop an exec unless the supervisor has taken it, and return whether it was dropped."""
+        number = exec_.record.number
+        if exec_.header or exec_.start_errno or exec_.lost or exec_.not_received:
+            return False
+        if self._channel is None or not self._channel.withdraw(number, exec_.ring_path):
+            return False
+        self._cancel_timers(exec_)
+        self._drop(exec_)
+        exec_.not_received = True
+        exec_.notify()
+        # For the supervisor of an earlier release, which does not notice that.
+        self.link.send(Message(Request.SIGNAL, number, SIGKILL))
+        return True
 
     async def _wait_for_supervisor(self, exec_: Exec, end_s: float) -> None:
         """Like `_wait_for_start`, but blame programs that take the supervisor's CPU time."""

@@ -18,7 +18,7 @@ from tests.rigs.agent.process import AgentProcess, ExecCall
 from tests.rigs.agent.shared_fixtures import SHARED_LOOP
 from tests.rigs.agent.steps import limited
 from tests.rigs.fakes.control_plane import FakeControlPlane
-from tests.rigs.waiting import until
+from tests.rigs.waiting import until, until_result
 
 pytestmark = [SHARED_LOOP, needs.cgroups]
 
@@ -160,6 +160,31 @@ async def test_a_command_does_not_run_after_its_start_has_failed(
     finally:
         os.kill(supervisor, signal.SIGCONT)
     # Process ids are consecutive, so they also show a command that was killed at once.
+    first = await agent.run(sandbox, ["sh", "-c", "test ! -e /tmp/late && echo $$"])
+    assert int(first.stdout) == before + 1
+    await control_plane.delete(sandbox)
+
+
+async def test_a_command_does_not_run_after_its_client_has_cancelled_it(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    async def until_listed(count: int) -> None:
+        request = sandbox_pb2.ListExecsRequest(sandbox=sandbox)
+        await until_result(lambda: agent.stub.ListExecs(request), lambda it: len(it.execs) == count)
+
+    sandbox = f"sb-hostile-{next(_numbers)}"
+    await control_plane.create(sandbox)
+    before = int((await agent.run(sandbox, ["sh", "-c", "echo $$"])).stdout)
+    (supervisor,) = agent.supervised(sandbox)
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        start = sandbox_pb2.ExecStart(sandbox=sandbox, argv=["touch", "/tmp/late"])
+        call = agent.stub.Exec([sandbox_pb2.ExecRequest(start=start)])
+        await until_listed(2)
+        call.cancel()
+        await until_listed(1)
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
     first = await agent.run(sandbox, ["sh", "-c", "test ! -e /tmp/late && echo $$"])
     assert int(first.stdout) == before + 1
     await control_plane.delete(sandbox)
