@@ -16,6 +16,7 @@ from prism.history.v1 import history_pb2_grpc
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
+    PermissionDeniedError,
     PrismError,
     SandboxGoneError,
     StepPendingError,
@@ -23,6 +24,7 @@ from prism_contract.errors import (
 )
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
+from prism_control.api.access.hidden import HIDDEN, hides_output
 from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_agent, call_options
@@ -126,6 +128,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             all_paths=request.all_paths,
         )
         row = await self._find(request.sandbox, context)
+        is_hidden = hides_output(row.spec)
+        if is_hidden and request.search:
+            text = f"the output of sandbox {row.name} can contain its secrets, so a search needs"
+            raise PermissionDeniedError(f"{text} the role user", metadata={"role": "user"})
         machine = self._api.machine()
         response = pb.ListStepsResponse()
         failure: PrismError | None = None
@@ -149,6 +155,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
                 break
         if failure is not None and not (response.steps or request.page_token):
             raise failure
+        for step in response.steps:
+            if is_hidden and step.output:
+                step.output = HIDDEN.encode()
         return response
 
     async def _read_page(

@@ -144,6 +144,14 @@ async def test_a_viewer_reads_no_secret_in_logs_or_steps(tmp_path: Path) -> None
                 headers = {"Authorization": f"Bearer {token}"}
                 answer = gateway.request("GET", "/v1/sandboxes/with/logs", headers=headers)
                 assert answer.status == status
-        steps = node.call("ListSteps", bearer(viewer), sandbox="with")
-        assert "printed ***" in str(steps)
-        assert value not in str(steps)
+
+        def outputs(token: str, sandbox: str) -> list[bytes]:
+            steps = node.call("ListSteps", bearer(token), sandbox=sandbox).steps
+            return [step.output for step in steps if step.output]
+
+        assert outputs(user, "with") == [b"printed ***\n"]
+        # No mask finds an encoded value, or one that was replaced before the agent's last start.
+        assert outputs(viewer, "with") == [b"***"]
+        assert outputs(viewer, "without") == [b"printed\n"]
+        with pytest.raises(grpc.RpcError, match="a search needs the role user"):
+            node.call("ListSteps", bearer(viewer), sandbox="with", search="printed")

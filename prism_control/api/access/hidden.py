@@ -1,6 +1,6 @@
-"""Hides the values of environment variables from callers who have only read access.
+"""Hides the values of environment variables and secrets from callers who have only read access.
 
-They are often secrets. The values are removed from the encoded answer of a call, so one mechanism
+Variables are often secrets. They are removed from the encoded answer of a call, so one mechanism
 covers all calls, and other callers have no overhead.
 """
 
@@ -15,6 +15,8 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_control.calls.agent_calls import find_method
+from prism_control.state.specs import Spec
+from prism_daemon_base import caller
 
 #: The placeholder that a caller sees instead of each value.
 HIDDEN: Final = "***"
@@ -34,6 +36,12 @@ _VISIBLE_SETTINGS: Final = frozenset(
         "Labels",
     }
 )
+
+
+def hides_output(spec: Spec) -> bool:
+    """Return whether the caller is a viewer, and the programs of a sandbox can print secrets."""
+    is_viewer = caller.identity.get().role < caller.Role.USER
+    return is_viewer and any(not use.hosts for use in spec.secrets)
 
 
 @functools.cache

@@ -20,6 +20,7 @@ from prism_contract.errors import (
     PermissionDeniedError,
 )
 from prism_contract.rpc.call_end import CallEnd
+from prism_control.api.access.hidden import hides_output
 from prism_control.api.sandboxes.kept_requests import KeptRequests
 from prism_control.api.sandboxes.stored_results import or_stored_result
 from prism_control.calls import probes, validation
@@ -73,7 +74,7 @@ _NETWORK_POLL_MAX_S: Final = 0.5
 
 def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
     """Refuse the logs to a viewer if programs can print secrets there (docs/adr/0058)."""
-    if me.role < caller.Role.USER and any(not use.hosts for use in row.spec.secrets):
+    if hides_output(row.spec):
         raise PermissionDeniedError(
             f"the programs of sandbox {row.name} can print its secrets, so its logs need the role "
             f"user, but {me.name} has the role viewer",
