@@ -331,7 +331,9 @@ class Exec(NextChange):
             argv_length_max: Truncate the command to this many characters; if None, don't truncate.
         """
         if self.running:
-            self.refresh()
+            had_header = self.header is not None
+            if (header := self.refresh()) and header.state is State.NEW and not had_header:
+                self.header = None  # an exec with a header counts as started
         info = sandbox_pb2.ExecInfo(
             exec_id=self.record.exec_id,
             argv=self.record.argv
