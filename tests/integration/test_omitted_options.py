@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from prism_client import Prism
+from prism_client import Prism, PrismError
 from prism_daemon_base.caller import Role
 from tests import needs
 from tests.rigs.cluster import Cluster
@@ -153,5 +153,5 @@ async def test_a_viewer_reads_no_secret_in_logs_or_steps(tmp_path: Path) -> None
         # No mask finds an encoded value, or one that was replaced before the agent's last start.
         assert outputs(viewer, "with") == [b"***"]
         assert outputs(viewer, "without") == [b"printed\n"]
-        with pytest.raises(grpc.RpcError, match="a search needs the role user"):
+        with pytest.raises(PrismError, match="a search needs the role user"):
             node.call("ListSteps", bearer(viewer), sandbox="with", search="printed")
