@@ -438,8 +438,9 @@ class PrismEnvironment(BaseEnvironment):
             options["disk"] = storage_mib * _MIB
         if self._effective_gpus:
             options["devices"] = {GPU: self._effective_gpus}
-            if self.task_env_config.gpu_types:
-                self.logger.warning("gpu_types is ignored; choose nodes with --ek node_selector")
+            if self.task_env_config.gpu_types and not self.options.node_selector:
+                text = "gpu_types: choose nodes that have such a GPU with --ek node_selector"
+                raise InvalidArgumentError(text, field="gpu_types")
         return options
 
     def _bound_files(self) -> list[CopiedFile]:
