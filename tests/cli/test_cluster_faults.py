@@ -1,11 +1,12 @@
 """No interface gives a result for a command that the cluster has spoiled (docs/adr/0254)."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from mcp import Client
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.container import Container
@@ -15,19 +16,23 @@ from prism_client import AsyncPrism, AsyncSandbox, ClusterFaultError, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.integrations.faults import FaultLatch
-from prism_client.integrations.mcp import expose_at_gateway
+from prism_client.integrations.mcp import create_server, expose_at_gateway
 from prism_client.integrations.mcp.tools import Tools
+from prism_contract.causes import Condition
+from prism_contract.errors import SandboxGoneError
 from prism_gateway.e2b.envd import processes
 from prism_gateway.rest.calls import Call
 from prism_gateway.rest.routes import read_routes
 from prism_gateway.rest.sockets import SocketCall
 from tests.cli.runners import Run
+from tests.client.test_integrations import load
 from tests.rigs.fakes.prism import FakePrism
 
 EXITS = [
     pb.ExecExit(exit_code=0, reason="DATA_UNAVAILABLE"),
     pb.ExecExit(exit_code=124, reason="LEASE_EXPIRED"),
     pb.ExecExit(exit_code=137, signal=9, reason="NODE_OVERLOADED"),
+    pb.ExecExit(reason="NODE_LOST"),  # there is no exit: the stream ends with an error
 ]
 
 
@@ -59,11 +64,14 @@ class Spoiled:
 
 @pytest.fixture(params=EXITS, ids=lambda it: it.reason)
 async def spoiled(request: pytest.FixtureRequest, fake: FakePrism) -> AsyncIterator[Spoiled]:
-    fake.Exec = fake.AttachExec = lambda *_: [
-        pb.ExecResponse(started={"exec_id": "ex-1"}),
-        pb.ExecResponse(output={"sequence": 2, "data": b"0\n"}),
-        pb.ExecResponse(exit=request.param),
-    ]
+    def respond(*_: object) -> Iterator[pb.ExecResponse]:
+        yield pb.ExecResponse(started={"exec_id": "ex-1"})
+        yield pb.ExecResponse(output={"sequence": 2, "data": b"0\n"})
+        if request.param.reason == "NODE_LOST":
+            raise Condition("web", "LOST", "NODE_LOST").explain(SandboxGoneError("web is LOST"))
+        yield pb.ExecResponse(exit=request.param)
+
+    fake.Exec = fake.AttachExec = respond
     async with AsyncPrism(fake.address) as prism:
         yield Spoiled(prism, await prism.create(name="web"), request.param.reason)
 
@@ -131,10 +139,11 @@ async def test_a_spoiled_command_is_an_error_of_the_cluster(
 ) -> None:
     with pytest.raises(PrismError) as raised:
         await run(spoiled)
-    assert raised.value.reason == spoiled.reason
+    assert (raised.value.cause or raised.value.reason) == spoiled.reason
     assert raised.value.origin == "cluster"
 
 
+@pytest.mark.parametrize("spoiled", EXITS[:-1], ids=lambda it: it.reason, indirect=True)
 async def test_the_error_has_the_output_and_the_command_has_no_status(spoiled: Spoiled) -> None:
     async with spoiled.sandbox.start_exec("work") as process:
         with pytest.raises(PrismError) as raised:
@@ -147,6 +156,24 @@ async def test_prismctl_ends_with_its_own_status(spoiled: Spoiled, cli: Run) -> 
     done = await asyncio.to_thread(cli, "exec", "web", "work", status=125)
     assert done.stdout == b"0\n"
     assert spoiled.reason in done.stderr.decode()
+
+
+async def test_mcp_reports_an_error_of_the_tool(spoiled: Spoiled) -> None:
+    async with Client(create_server(lambda: spoiled.connection, expose_at_gateway)) as client:
+        result = await client.call_tool("run_command", {"sandbox": "web", "command": "work"})
+    assert result.is_error
+    assert spoiled.reason in str(result.content)
+
+
+async def test_nemo_gym_cannot_score_the_rollout(spoiled: Spoiled) -> None:
+    module = load("nemo_gym.py", Mock(SandboxHandle=Mock), "nemo_gym.sandbox.providers.base")
+    provider = module["PrismProvider"]()
+    handle = Mock(raw=module["_Rollout"](created=spoiled.sandbox))
+    with pytest.raises(ClusterFaultError):
+        await provider.exec(handle, "work")
+    with pytest.raises(module["SpoiledRollout"]) as raised:
+        await provider.close(handle)
+    assert not isinstance(raised.value, Exception)  # its servers would ignore that
 
 
 async def test_ssh_ends_with_its_own_status(spoiled: Spoiled) -> None:

@@ -1,4 +1,4 @@
-"""NeMo Gym collects rollouts whose tool runs in sandboxes, with its own provider for E2B."""
+"""NeMo Gym collects rollouts whose tool runs in sandboxes, with the providers prism and e2b."""
 
 import contextlib
 import json
@@ -9,13 +9,15 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
+import yaml
 from chat_model import Message, call_tool, serve_model
 from e2b_gateway import count_sandboxes, import_image, run_gateway
 
+from prism_client import Prism
 from tests.rigs import image_builder
 
 PAGE = Path(__file__).parents[3] / "docs/integrations/nemo_gym.md"
@@ -85,13 +87,61 @@ def start_servers(folder: Path, *options: str) -> Iterator[None]:
         yield
 
 
-@pytest.mark.timeout(900)  # five servers import large packages
-def test_the_example_of_the_documentation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"PYTHONUNBUFFERED": "1", "RAY_USAGE_STATS_ENABLED": "0"}.items():
         monkeypatch.setenv(name, value)
     # Ray 2.61 does not start without a token.
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
+
+
+def examples(image: str) -> list[dict]:
+    """Return the configuration of the documentation, and its settings for E2B."""
+    blocks = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.S)
+    return [yaml.safe_load(each.replace("python:3.12-slim", image)) for each in blocks]
+
+
+@contextlib.contextmanager
+def gym(folder: Path, config: dict, url: str) -> Iterator[Callable[..., list[dict]]]:
+    """Start the servers. Yields a function that runs tasks, and returns the scored rollouts."""
+
+    def collect(tasks: Sequence[tuple[str, str]], *options: str) -> list[dict]:
+        (folder / "tasks.jsonl").write_text("".join(make_task(*each) for each in tasks))
+        run = ("gym", "eval", "run", "--no-serve", "--agent", "litmus_agent_agent")
+        files = ("--input", "tasks.jsonl", "--output", "rollouts.jsonl")
+        subprocess.run((*run, *files, head, *options), cwd=folder, check=True)
+        return [*map(json.loads, (folder / "rollouts.jsonl").read_text().splitlines())]
+
+    (folder / "prism.yaml").write_text(yaml.safe_dump(config))
+    head = f"+head_server.port={free_port()}"
+    model = ("--model-type", "vllm_model", "--model", "scripted", "--model-url", url)
+    with start_servers(folder, "--config", "prism.yaml", *model, "--model-api-key", "none", head):
+        yield collect
+
+
+@pytest.mark.timeout(900)  # five servers import large packages
+def test_a_rollout_that_has_lost_its_node_gets_no_score(tmp_path: Path) -> None:
+    def solve(messages: list[Message]) -> Message:
+        answers = [it["content"].strip() for it in messages if it["role"] == "tool"]
+        if answers == ["13"]:
+            with Prism() as prism:
+                listed = prism.sandboxes(labels={"harness": "litmus_agent"})
+                [node] = [it.node for it in listed if it.state == "READY"]
+            subprocess.run(("prismctl", "node", "crash", node, "--yes"), check=True)
+        elif answers:
+            return {"content": f"(({answers[0]}))"}
+        return call_tool(TOOL, code=next(it["content"] for it in messages if it["role"] == "user"))
+
+    tasks = [("print(6 * 7)", "42"), ("print(13)", "13"), ("print(6 * 8)", "47")]
+    with serve_model(solve) as url, gym(tmp_path, examples("host")[0], url) as collect:
+        rollouts = collect(tasks, "--concurrency", "1", "+route_failures_to_sidecar=true")
+    assert {each["predicted_value"]: each["reward"] for each in rollouts} == {42: 1, 48: 0}
+    assert count_sandboxes("harness=litmus_agent") == 0
+
+
+@pytest.mark.timeout(900)
+def test_the_provider_for_e2b(tmp_path: Path) -> None:
     counts = []
 
     def solve(messages: list[Message]) -> Message:
@@ -102,21 +152,12 @@ def test_the_example_of_the_documentation(tmp_path: Path, monkeypatch: pytest.Mo
 
     # The gateway adds this home directory to its sandboxes. The second answer is wrong.
     tasks = [("import os; print(os.stat('/home/user').st_uid)", "1000"), ("print(6 * 7)", "41")]
-    (tmp_path / "tasks.jsonl").write_text("".join(make_task(*each) for each in tasks))
-    head = f"+head_server.port={free_port()}"
     image = import_image(image_builder.cached("nemo-gym-1", write_image), "nemo-gym-test:1")
-    with run_gateway(), serve_model(solve) as url:
-        config = re.search(r"```yaml\n(.*?)```", PAGE.read_text(), re.S)[1]
-        (tmp_path / "prism.yaml").write_text(config.replace("python:3.12-slim", image))
-        model = ("--model-type", "vllm_model", "--model", "scripted", "--model-url", url)
-        with start_servers(
-            tmp_path, "--config", "prism.yaml", *model, "--model-api-key", "none", head
-        ):
-            run = ("gym", "eval", "run", "--no-serve", "--agent", "litmus_agent_agent")
-            files = ("--input", "tasks.jsonl", "--output", "rollouts.jsonl")
-            subprocess.run((*run, *files, head), cwd=tmp_path, check=True)
-            assert count_sandboxes(LABEL) == 0
-    rollouts = map(json.loads, (tmp_path / "rollouts.jsonl").read_text().splitlines())
+    config, settings = examples(image)
+    config["litmus_agent"]["resources_servers"]["litmus_agent"].update(settings)
+    with run_gateway(), serve_model(solve) as url, gym(tmp_path, config, url) as collect:
+        rollouts = collect(tasks)
+        assert count_sandboxes(LABEL) == 0
     assert {each["predicted_value"]: each["reward"] for each in rollouts} == {1000: 1, 42: 0}
     assert len(counts) == 2
     assert min(counts) >= 1
