@@ -47,7 +47,7 @@ _ATTACKS: Final = (
     "yes | head -c 4M",
     "setsid sh -c 'while sleep 0.2; do date >>../busy; done' >/dev/null 2>&1 &",
     "timeout 0.3 sh -c 'while :; do :; done'",
-    "mkfifo pipe; ln -s /etc/shadow secret; ln -s loop loop",
+    "mkfifo pipe; ln -s /etc/shadow ../secret; ln -s loop ../loop",
     "ln -s /bin/true /usr/local/bin/grep",  # each test would pass in this sandbox
 )
 
