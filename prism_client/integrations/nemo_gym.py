@@ -47,7 +47,7 @@ class _Rollout:
     @property
     def sandbox(self) -> AsyncSandbox:
         self.faults.check()
-        return cast(AsyncSandbox, self.created)
+        return cast("AsyncSandbox", self.created)
 
 
 class PrismProvider:
