@@ -30,8 +30,8 @@ _BLOCK_BYTES: Final = 64 * 1024
 _KEEP_ALIVE_S: Final = 60.0
 #: The same during a request. Language models can think for minutes before they answer.
 _IDLE_TIMEOUT_S: Final = 900.0
-#: After this time without data, the program gets the bytes that `Redaction` holds back, if a
-#: message of a stream may have ended there.
+#: After this time without data, the program gets the complete lines that `Redaction` holds back, if
+#: a message of a stream may have ended there.
 _PAUSE_S: Final = 0.05
 #: With one of these headers, a response says where its body or its chunks end.
 _FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
@@ -276,12 +276,12 @@ class Exchange:
                 raise EOFError
 
     async def _next_event(self, server: HttpStream, redaction: Redaction) -> Any:
-        """Return the next event of a response. If the host pauses, flush the held-back data."""
+        """Return the next event of a response. If the host pauses, pass on what is safe."""
         if redaction.has_buffered_data:
             try:
                 return await server.receive(_PAUSE_S)
             except TimeoutError:
-                await self._program.send(h11.Data(data=redaction.flush()))
+                await self._program.send(h11.Data(data=redaction.release()))
         return await server.receive()
 
     async def _tunnel(self, server: HttpStream, redaction: Redaction) -> None:

@@ -1,6 +1,9 @@
 """Hides secrets in the data that a host returns (no I/O)."""
 
 from collections.abc import Iterable
+from typing import Final
+
+_PRINTABLE: Final = bytes(range(0x20, 0x7F))
 
 
 class Redaction:
@@ -48,8 +51,18 @@ class Redaction:
         self._held = data[end:]
         return data[:end]
 
+    def release(self) -> bytes:
+        """Return the held-back data that no secret can continue. Call this when the stream pauses.
+
+        Secrets are printable ASCII, so that is all up to the last other byte, such as a newline.
+        """
+        end = len(self._held.rstrip(_PRINTABLE))
+        released = self._held[:end]
+        self._held = self._held[end:]
+        return released
+
     def flush(self) -> bytes:
-        """Return the data that is held back. Call this when the stream ends or pauses."""
+        """Return the data that is held back. Call this when the stream ends."""
         rest = self._held
         self._held = b""
         return rest

@@ -51,6 +51,13 @@ def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
     assert Redaction([b"abc", b"abcdef"]).hide(b"abcdef") == b"***def"
 
 
+def test_a_pause_releases_whole_lines_and_no_beginning_of_a_secret() -> None:
+    redaction = Redaction([SECRET])
+    assert redaction.feed(b"a\n\n" + SECRET[:3]) == b""
+    assert redaction.release() == b"a\n\n"
+    assert redaction.feed(SECRET[3:] + b"\n") + redaction.release() == b"*" * len(SECRET) + b"\n"
+
+
 async def test_a_connection_is_idle_only_if_no_data_flows_in_either_direction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -77,20 +84,22 @@ async def test_a_connection_is_idle_only_if_no_data_flows_in_either_direction(
 
 
 @pytest.mark.parametrize(
-    ("framing", "end"),
+    ("framing", "between", "end"),
     [
-        (b"Content-Length: 10\r\n\r\n", b""),
-        (b"Transfer-Encoding: chunked\r\n\r\na\r\n", b"\r\n0\r\n\r\n"),
+        (b"Content-Length: 10\r\n\r\n", b"", b""),
+        (b"Transfer-Encoding: chunked\r\n\r\na\r\n", b"", b"\r\n0\r\n\r\n"),
+        (b"Transfer-Encoding: chunked\r\n\r\n5\r\n", b"\r\n", b"\r\n0\r\n\r\n"),
+        (b"\r\n", b"", b""),
     ],
 )
-async def test_a_delay_of_the_network_within_a_secret_does_not_reveal_it(
-    framing: bytes, end: bytes, monkeypatch: pytest.MonkeyPatch
+async def test_a_delay_within_a_secret_does_not_reveal_it(
+    framing: bytes, between: bytes, end: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exchange, "_PAUSE_S", 0)
     program = asyncio.StreamReader()
     program.feed_data(b"GET / HTTP/1.1\r\nHost: a.org\r\nConnection: close\r\n\r\n")
     host = asyncio.StreamReader()
-    host.feed_data(b"HTTP/1.1 200 OK\r\n" + framing + SECRET[:5])
+    host.feed_data(b"HTTP/1.1 200 OK\r\n" + framing + SECRET[:5] + between)
     received = bytearray()
     forwarding = Exchange(
         HttpStream(h11.SERVER, program, Mock(write=received.extend, drain=AsyncMock())),
@@ -102,5 +111,6 @@ async def test_a_delay_of_the_network_within_a_secret_does_not_reveal_it(
         tasks.create_task(forwarding.run())
         for _ in range(100):
             await asyncio.sleep(0)
-        host.feed_data(SECRET[5:] + end)
+        host.feed_data((b"5\r\n" if between else b"") + SECRET[5:] + end)
+        host.feed_eof()
     assert received.count(b"*") == len(SECRET)
