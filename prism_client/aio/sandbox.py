@@ -772,9 +772,9 @@ class AsyncSandbox(HintsMixin):
     ) -> Submission:
         """Return the changes that are to be graded. `Prism.create_grader` takes them.
 
-        Only regular files, directories, removals and links that stay in `paths` are taken.
-        `Submission.ignored` lists all other changes that are not excluded. The sandbox is not
-        needed afterwards.
+        Only regular files, directories, removals and links are taken. A link must stay in `paths`,
+        or lead to a program of the task. `Submission.ignored` lists all other changes that are not
+        excluded. The sandbox is not needed afterwards.
 
         Args:
             since: Name of the task's snapshot, or the number of a step of this sandbox's history.
