@@ -45,6 +45,9 @@ REQUESTS_KEPT_MAX: Final = 4096
 #: After a restart of the agent, clients have this time to attach again. Until then execs do not
 #: overwrite output that was not read.
 ATTACH_GRACE_S: Final = 10.0
+#: How long an exec waits for a client that asks to skip unread output, and never reports whether
+#: it reads.
+UNREAD_GRACE_S: Final = 10.0
 #: How long an exec waits for a client that reports that nobody reads. It is not 0, because reading
 #: may be about to start.
 NOT_READING_GRACE_S: Final = 0.5

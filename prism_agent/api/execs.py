@@ -394,7 +394,7 @@ async def _stream(
     task, because the task may be waiting inside gRPC at that time.
     """
     failure: Exception | None = None
-    is_reading = not start.not_reading
+    is_reading = False if start.not_reading else None
 
     def set_reading(value: bool) -> None:
         nonlocal is_reading

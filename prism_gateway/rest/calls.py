@@ -22,7 +22,7 @@ from prism_gateway.responses import (
     send_response,
     wait_for_disconnect,
 )
-from prism_gateway.rest.commands import check_response, run_command
+from prism_gateway.rest.commands import ResponseChecker, run_command
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import write_json
 from prism_gateway.rest.routes import Route
@@ -92,9 +92,10 @@ class Call:
                 yield response
             return
         add_request_id(self.requests[0])
+        checker = ResponseChecker(self.requests[0])
         if self.route.rpc.name == "Exec":
             async for response in run_command(self.connection, self.requests):
-                check_response(response)
+                checker.check(response)
                 yield response
             return
         stream = await self.open(self.requests[0])
@@ -103,7 +104,7 @@ class Call:
                 await stream.write(request)
             await stream.end()
             while (response := await stream.read()) is not None:
-                check_response(response)
+                checker.check(response)
                 yield response
         finally:
             stream.cancel()

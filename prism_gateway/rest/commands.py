@@ -8,19 +8,53 @@ from typing import Any
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.results import check_exit
+from prism_client.aio.results import OutputLostError, check_exit
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_contract.direct import USE_CONTROL_PLANE
-from prism_contract.errors import InvalidArgumentError, PrismError, SandboxSavedError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    PrismError,
+    SandboxSavedError,
+    WrongStateError,
+)
 from prism_contract.limits import AMOUNT_MAX
 from prism_contract.repeats import add_output
 
 
-def check_response(response: object) -> None:
-    """Raise an error in place of a response with the exit of a command that the cluster spoiled."""
-    if isinstance(response, pb.ExecResponse):
-        check_exit(response.exit if response.HasField("exit") else response.started.exit)
+class ResponseChecker:
+    """Keeps the responses of a command from passing as complete if they are not.
+
+    Args:
+        first: The first request of any call with a stream of requests.
+    """
+
+    def __init__(self, first: Any) -> None:
+        #: The bytes of output that the client has; None if it has asked to skip output.
+        self._sequence: int | None = None
+        self._has_started = isinstance(first, pb.ExecRequest)
+        is_command = isinstance(first, pb.ExecRequest | pb.AttachExecRequest)
+        if is_command and not first.start.skip_unread_output:
+            after = 0 if self._has_started else first.start.after_sequence
+            self._sequence = first.start.received.sequence or after
+
+    def check(self, response: object) -> None:
+        """Raise an error in place of output after a gap, or of an exit that the cluster spoiled."""
+        if not isinstance(response, pb.ExecResponse):
+            return
+        if not response.HasField("output"):
+            check_exit(response.exit if response.HasField("exit") else response.started.exit)
+        elif self._sequence is not None:
+            begin = response.output.sequence - len(response.output.data)
+            if begin > self._sequence:
+                # The call that has started a command misses output only after an outage.
+                gap = OutputLostError(begin - self._sequence, is_outage=self._has_started)
+                raise WrongStateError(
+                    f"{gap.message}; to go on, attach with afterSequence {begin}",
+                    reason=gap.reason,
+                    metadata={**gap.metadata, "after_sequence": str(begin)},
+                )
+            self._sequence = response.output.sequence
 
 
 async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncIterator[Any]:

@@ -21,7 +21,7 @@ from prism_gateway.responses import (
     wait_for_disconnect,
 )
 from prism_gateway.rest.calls import KEEPALIVE_INTERVAL_S, Call, add_request_id
-from prism_gateway.rest.commands import check_response
+from prism_gateway.rest.commands import ResponseChecker
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import (
     convert,
@@ -130,6 +130,7 @@ class SocketCall:
         for name, value in self._fields:
             set_field(first, name, value)
         add_request_id(first)
+        checker = ResponseChecker(first)
         stream = await self._call.open(first)
         try:
 
@@ -140,7 +141,7 @@ class SocketCall:
 
             async def forward_responses() -> None:
                 while (response := await stream.read()) is not None:
-                    check_response(response)
+                    checker.check(response)
                     await send({"type": "websocket.send", **self._to_message(response)})
 
             await run_until_first_ends(forward_responses(), forward_requests())

@@ -15,12 +15,15 @@ from prism_cli.docker.box import Box
 from prism_cli.docker.container import Container
 from prism_cli.docker.routes import streams
 from prism_cli.ssh.session import CommandSession
-from prism_client import AsyncPrism, AsyncSandbox, OutputLostError, Prism
+from prism_client import AsyncPrism, AsyncSandbox, OutputLostError, Prism, PrismError
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.integrations.mcp import expose_at_gateway
 from prism_client.integrations.mcp.tools import Tools
 from prism_gateway.e2b.envd import processes
 from prism_gateway.e2b.envd.connect import get_bytes
+from prism_gateway.rest.calls import Call
+from prism_gateway.rest.routes import read_routes
+from prism_gateway.rest.sockets import SocketCall
 from tests.cli.runners import Run
 from tests.rigs.fakes.prism import BROKEN, FakePrism
 
@@ -101,7 +104,7 @@ async def docker_exec(it: Reader) -> int:
     execution = Mock(stream=await it.docker_stream(start), start=start, streams={1, 2})
     execution.container.status = "running"
     send = AsyncMock(side_effect=lambda _, data: it.show(data))
-    await streams._finish(Mock(), execution, AsyncMock(), send)  # noqa: SLF001
+    await streams._finish(Mock(), execution, AsyncMock(take_conflicts=list), send)  # noqa: SLF001
     return int(execution.exit_code)
 
 
@@ -117,12 +120,32 @@ async def docker_run(it: Reader) -> int:
     return container.exit_code
 
 
-@pytest.mark.parametrize("read", [sdk, sync_sdk, e2b])
+def _attach_call(it: Reader, after: int = 0) -> Call:
+    route = next(each for each in read_routes() if each.rpc.name == "AttachExec")
+    request = pb.AttachExecRequest(start={"sandbox": "web", "after_sequence": after})
+    return Call(connection=it.connection, route=route, requests=[request])
+
+
+async def rest(it: Reader) -> None:
+    async for response in _attach_call(it).responses():
+        it.show(response.output.data)
+
+
+async def rest_socket(it: Reader) -> None:
+    events: asyncio.Queue[dict[str, str]] = asyncio.Queue()
+    events.put_nowait({"type": "websocket.receive", "text": '{"start": {}}'})
+    socket = SocketCall(_attach_call(it), [("start.sandbox", b"web")], is_binary=True)
+    send = AsyncMock(side_effect=lambda message: it.show(message.get("bytes", b"")))
+    await socket._forward(events.get, send)  # noqa: SLF001
+
+
+@pytest.mark.parametrize("read", [sdk, sync_sdk, e2b, rest, rest_socket])
 async def test_a_program_gets_an_error_at_the_gap(
     reader: Reader, read: Callable[[Reader], Awaitable[None]]
 ) -> None:
-    with pytest.raises(OutputLostError, match=NOTICE) as raised:
+    with pytest.raises(PrismError, match=NOTICE) as raised:
         await read(reader)
+    assert raised.value.reason == "OUTPUT_LOST"
     assert reader.shown == b"one\ntw"
     assert raised.value.origin == "caller"
 
@@ -139,6 +162,28 @@ async def test_a_notice_stands_in_the_gap(
     assert before.startswith("one\ntw")
     assert "four" not in before
     assert "ee\nfour\n" in after
+
+
+async def test_rest_continues_where_its_error_says(reader: Reader, fake: FakePrism) -> None:
+    with pytest.raises(PrismError) as raised:
+        await rest(reader)
+    fake.AttachExec = lambda *_: [STARTED, AFTER, EXIT]
+    call = _attach_call(reader, int(raised.value.metadata["after_sequence"]))
+    assert [each async for each in call.responses()] == [STARTED, AFTER, EXIT]
+
+
+async def test_a_stream_that_reads_from_its_start_says_so(reader: Reader, fake: FakePrism) -> None:
+    """Otherwise the node would wait for it for only a limited time."""
+
+    def after_the_report(_: object, requests: Any) -> Any:
+        yield STARTED
+        yield pb.ExecResponse(exit={"exit_code": int(next(requests).reading)})
+
+    fake.Exec = after_the_report
+    stream = ExecStream(reader.connection, "web", pb.ExecStart(), skips_unread=True)
+    await stream.open()
+    assert await stream.receive() == pb.ExecExit(exit_code=1)
+    stream.close()
 
 
 async def test_ssh_without_a_terminal_ends_at_the_gap(reader: Reader) -> None:

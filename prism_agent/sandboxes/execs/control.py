@@ -5,7 +5,7 @@ no client misses output. An exec without clients never waits: new output overwri
 output. If its request has set `kill_on_disconnect`, an exec without clients is killed.
 
 A client that lost its connection has a grace period to attach again before either happens. With
-`skip_unread_output`, the exec also continues while its client reports that nobody reads.
+`skip_unread_output`, the exec also continues when its client has stopped reading.
 
 Background processes of an exec that has ended wait in the same way, until its own output was read.
 """
@@ -177,14 +177,21 @@ class ExecControl(NextChange):
             self._set_window(exec_, window)
 
     @contextlib.contextmanager
-    def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
-        """Stop waiting for a client that neither reads nor accepts the output sent in the block."""
+    def sending(
+        self, exec_: Exec, token: object, is_reading: Callable[[], bool | None]
+    ) -> Iterator[None]:
+        """Stop waiting for a client that neither reads nor accepts the output sent in the block.
+
+        `is_reading` returns the client's last report. A client without one gets a time limit.
+        """
         loop = asyncio.get_running_loop()
+        end_s = loop.time() + limits.UNREAD_GRACE_S
         timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
-            if is_reading():
+            report = is_reading()
+            if report or (report is None and loop.time() < end_s):
                 timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
             else:
                 self._ignore_reader(exec_, token)

@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.guest.supervisor.output_ring import Ring
-from prism_agent.guest.supervisor.protocol import Output, State
+from prism_agent.guest.supervisor.protocol import RECORD_BYTES, Output, State
 from prism_agent.sandboxes.execs.exec import SANDBOX_ENDED, Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_contract.errors import (
@@ -30,6 +30,11 @@ from prism_daemon_base import loop_turns
 _FIRST_READ_BYTES: Final = 64 * 1024
 #: The most bytes of a ring that go into the first response. One read returns all their records.
 _INLINE_BYTES_MAX: Final = 64 * 1024
+#: The line of the logs that stands for missing output. Each reader shows standard error.
+_GAP_LINE: Final = "\n[Prism: output of {} is no longer stored, and is missing here]\n"
+#: That line is this much older than the output after it. A client that resumes a broken stream
+#: counts the pieces that have the same time, and the line is not in each stream.
+_GAP_EARLIER_S: Final = 1e-5
 #: Protobuf tags of `ExecResponse.output`, and of sequence, stream and data in `ExecOutput`.
 _OUTPUT: Final = b"\x12"
 _SEQUENCE: Final = b"\x08"
@@ -44,10 +49,12 @@ class LogPosition:
     Attributes:
         offset: Offset of a record in the ring.
         lines_before: The number of lines after `offset` to skip.
+        is_final: The output is deleted, and the reader knows that or does not want it.
     """
 
     offset: int = 0
     lines_before: int = 0
+    is_final: bool = False
 
     def skip_lines(self, outputs: Iterable[Output]) -> Iterator[Output]:
         """Skip `lines_before` lines, and yield the remaining output."""
@@ -90,7 +97,7 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
         if lines > count:
             return LogPosition(begin, lines - count), count
         if begin <= ring.header().tail:
-            return LogPosition(begin), lines
+            return LogPosition(), lines  # the reader also wants what was overwritten
         length *= 4
 
 
@@ -121,7 +128,7 @@ async def follow(
     after_sequence: int,
     check: Callable[[], None] = lambda: None,
     *,
-    is_reading: Callable[[], bool] | None = None,
+    is_reading: Callable[[], bool | None] | None = None,
 ) -> AsyncIterator[sandbox_pb2.ExecResponse | bytes]:
     """Yield the output of an exec as serialized responses, then its exit status.
 
@@ -228,7 +235,7 @@ async def stream_logs(
 ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
     """Yield the output of the execs that a request asks for, one exec after the other.
 
-    Execs never wait for a reader of logs. Output that is overwritten before it was read is skipped.
+    Execs never wait for a reader of logs. A line on standard error stands for missing output.
 
     Args:
         execs: The execs of the sandbox.
@@ -250,10 +257,25 @@ async def stream_logs(
         changed = execs.changed
         has_output = False
         wanted = _requested_execs(execs, request)
+        # Neighbours whose output was deleted share one line, because there can be thousands.
+        deleted: list[Exec] = []
         for exec_ in wanted:
-            async for response in _new_logs(exec_, since_s, positions[exec_.record.exec_id]):
-                has_output = True
-                yield response
+            position = positions[exec_.record.exec_id]
+            if (ring := exec_.open_ring()) is None:
+                if _lacks_output(exec_, since_s, position):
+                    deleted.append(exec_)
+                position.is_final = True
+                continue
+            with closing(ring):
+                async for response in _new_logs(exec_, ring, since_s, position):
+                    has_output = True
+                    if deleted:
+                        yield _deleted_response(deleted)
+                        deleted = []
+                    yield response
+        if deleted:
+            has_output = True
+            yield _deleted_response(deleted)
         if not request.follow:
             return
         if has_output:
@@ -280,6 +302,7 @@ async def _seek_to_last_lines(
     for exec_ in reversed(wanted):
         ring = exec_.open_ring()
         if ring is None:
+            positions[exec_.record.exec_id] = LogPosition(is_final=not count)
             continue
         try:
             positions[exec_.record.exec_id], line_count = await find_last_lines(ring, count)
@@ -289,25 +312,49 @@ async def _seek_to_last_lines(
 
 
 async def _new_logs(
-    exec_: Exec, since_s: float, position: LogPosition
+    exec_: Exec, ring: Ring, since_s: float, position: LogPosition
 ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
     exec_id = exec_.record.exec_id
-    ring = exec_.open_ring()
-    if ring is None:
-        return
-    try:
-        # Without this bound, an exec that writes faster than the client reads would never be done.
-        end = ring.header().head
-        while position.offset < end:
-            outputs, position.offset = ring.read(position.offset)
-            if not outputs:
-                return
-            for output in position.skip_lines(outputs):
-                if output.time_s >= since_s:
-                    yield _log_response(exec_id, output)
-            await asyncio.sleep(0)
-    finally:
-        ring.close()
+    # Without this bound, an exec that writes faster than the client reads would never be done.
+    end = ring.header().head
+    while (wanted_offset := position.offset) < end:
+        outputs, position.offset = ring.read(wanted_offset)
+        if not outputs:
+            return
+        first = outputs[0]
+        if first.offset - len(first.data) - RECORD_BYTES > wanted_offset:
+            position.lines_before = 0
+            if first.time_s >= since_s:
+                yield _gap_response(exec_id, exec_id, max(0, first.time_s - _GAP_EARLIER_S))
+        for output in position.skip_lines(outputs):
+            if output.time_s >= since_s:
+                yield _log_response(exec_id, output)
+        await asyncio.sleep(0)
+
+
+def _lacks_output(exec_: Exec, since_s: float, position: LogPosition) -> bool:
+    """Return whether a reader may still want output of an exec whose ring was deleted."""
+    if position.is_final or exec_.start_errno:
+        return False
+    # After a restart of the agent, it is not known how much the exec has written.
+    is_unread = exec_.header is None or exec_.header.head > position.offset
+    return is_unread and _end_s(exec_) >= since_s
+
+
+def _end_s(exec_: Exec) -> float:
+    """Return when an exec has ended; if that is not known, when it has started."""
+    return max(exec_.record.start_time_s, exec_.header.exit_s if exec_.header else 0)
+
+
+def _deleted_response(deleted: Sequence[Exec]) -> sandbox_pb2.StreamLogsResponse:
+    exec_id = deleted[-1].record.exec_id
+    what = exec_id if len(deleted) == 1 else f"{len(deleted)} commands"
+    return _gap_response(exec_id, what, _end_s(deleted[-1]))
+
+
+def _gap_response(exec_id: str, what: str, time_s: float) -> sandbox_pb2.StreamLogsResponse:
+    line = memoryview(_GAP_LINE.format(what).encode())
+    return _log_response(exec_id, Output(sandbox_pb2.OUTPUT_STREAM_STDERR, 0, time_s, line, 0))
 
 
 def _log_response(exec_id: str, output: Output) -> sandbox_pb2.StreamLogsResponse:

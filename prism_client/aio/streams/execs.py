@@ -314,10 +314,12 @@ class ExecStream:
         if self._skips_unread and is_reading != self._is_reading:
             self._is_reading = is_reading
             self._had_outage = False
-            if self.is_connected and (self._reading_update is None or self._reading_update.done()):
-                self._reading_update = asyncio.get_running_loop().create_task(
-                    self._send_reading_state()
-                )
+            self._report_reading()
+
+    def _report_reading(self) -> None:
+        if self.is_connected and (self._reading_update is None or self._reading_update.done()):
+            loop = asyncio.get_running_loop()
+            self._reading_update = loop.create_task(self._send_reading_state())
 
     async def _send_reading_state(self) -> None:
         is_background.set(True)
@@ -409,6 +411,8 @@ class ExecStream:
         self._call = call
         self._opened_at_s = time.monotonic()
         self.is_connected = not self._inlined
+        if self._skips_unread and is_reading:
+            self._report_reading()  # without a report, the node waits for only 10 s
         if lost or self._is_input_at_end:
             # Do not send the input in this task: a command that is blocked until its output is read
             # does not read its input.

@@ -15,7 +15,7 @@ interface Response {
   started?: { execId: string; stdinSequence?: number };
   output?: { sequence?: number; data?: string };
   exit?: { exitCode?: number; signal?: number; reason?: string };
-  error?: { status?: string; message?: string; reason?: string };
+  error?: { status?: string; message?: string; reason?: string; details?: { metadata?: Record<string, string> }[] };
 }
 
 export interface ShellEvents {
@@ -138,6 +138,10 @@ export class ShellConnection {
       this.events.onOutput(data, isReplay);
     } else if (exit) {
       this.end(exit.reason === "NOT_FOUND" ? "This sandbox has no shell." : `The shell has ended with status ${exit.exitCode ?? 0}.`);
+    } else if (error?.reason === "OUTPUT_LOST") {
+      // The gateway closes the connection, and the next one continues after the gap.
+      this.stored.sequence = Number(error.details?.[0]?.metadata?.after_sequence);
+      this.events.onOutput(new TextEncoder().encode("\r\n[Output is missing here: it is no longer stored.]\r\n"), true);
     } else if (error?.status === "UNAUTHENTICATED") {
       // The shell keeps running, and is found again after signing in.
       this.close();

@@ -2947,7 +2947,7 @@ class ExecStart(_message.Message):
     skip_unread_output: _builtins.bool
     """If true, a client that has stopped reading never blocks the command: when 16 MiB of output have
     been unread for 10 s, new output overwrites the oldest. If false, the command blocks, as with a
-    full pipe.
+    full pipe. It also does so after a request with `reading` set to true.
     """
     image_command: _builtins.bool
     """If true, run the command of the sandbox's image, as `docker run IMAGE` does. `argv` must be empty."""
@@ -3344,7 +3344,8 @@ class ExecOutput(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of output bytes of this command, including this part. To continue after this part, give
-    this number to AttachExec.
+    this number to AttachExec. If it grows by more than the size of `data`, the output in between is
+    no longer stored.
     """
     stream: Global___OutputStream.ValueType
     """The stream that the command wrote to."""
@@ -4001,7 +4002,7 @@ class StreamLogsResponse(_message.Message):
     stream: Global___OutputStream.ValueType
     """The stream that the command wrote to."""
     data: _builtins.bytes
-    """The output."""
+    """The output. Where output is no longer stored, a line on standard error says so."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """When the node received the output."""

@@ -90,14 +90,16 @@ async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_conn
     execs.detach()
 
 
+@pytest.mark.parametrize("report", [False, None])
 async def test_client_that_stops_reading_does_not_hold_up_the_exec_if_it_wants_that(
-    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch, report: bool | None
 ) -> None:
+    monkeypatch.setattr(limits, "UNREAD_GRACE_S", 0)
     monkeypatch.setattr(limits, "NOT_READING_GRACE_S", 0)
     exec_ = await execs.start(KEEP)
     number = exec_.record.number
     execs.set_reader_offset(exec_, "client", 0)
-    reports = [False, *[True] * 100]
+    reports = [report, *[True] * 100]
     with execs.sending(exec_, "client", reports.pop):
         await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
     assert not reports, "the exec has not waited for a client that reads"

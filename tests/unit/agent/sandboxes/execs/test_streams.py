@@ -2,12 +2,14 @@
 
 import asyncio
 import os
+from typing import Any
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output, State
+from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow, stream_logs
 from prism_contract.errors import InvalidArgumentError, SandboxGoneError, SandboxSavedError
@@ -94,6 +96,50 @@ async def test_logs_end_although_an_exec_writes_faster_than_the_client_reads(
     assert (await anext(logs)).data == b"y"
     write(2)
     assert await anext(logs, None) is None
+
+
+async def _logs(execs: ExecManager, **fields: Any) -> str:
+    pieces = stream_logs(execs, sandbox_pb2.StreamLogsRequest(**fields))
+    return b"".join([each.data async for each in pieces]).decode()
+
+
+async def _exec_with_a_line(execs: ExecManager, tail: int = 0) -> Exec:
+    """Return an ended exec whose ring has one line at the offset `tail`, from second 5."""
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["echo"], detach=True))
+    record = RECORD.pack(2, OUT, tail + 2, 5 * 10**9) + b"y\n"
+    ring = os.open(exec_.ring_path, os.O_RDWR)
+    os.pwrite(ring, record, RING_HEADER_BYTES + tail)
+    os.pwrite(ring, ring_header(State.DRAINED, head=tail + len(record), tail=tail), 0)
+    os.close(ring)
+    exec_.refresh()
+    return exec_
+
+
+async def test_logs_say_where_wanted_output_was_overwritten(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_id = (await _exec_with_a_line(execs, tail=100)).record.exec_id
+    told = f"\n[Prism: output of {exec_id} is no longer stored, and is missing here]\ny\n"
+    assert await _logs(execs) == told
+    assert await _logs(execs, tail_lines=2) == told
+    assert await _logs(execs, tail_lines=0) == ""
+    assert await _logs(execs, since={"seconds": 6}) == ""
+
+
+async def test_logs_say_once_where_the_output_of_execs_was_deleted(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    first, second, _ = [await _exec_with_a_line(execs) for _ in range(3)]
+    assert await _logs(execs) == "y\n" * 3
+    first.remove()
+    second.remove()
+    told = "\n[Prism: output of 2 commands is no longer stored, and is missing here]\ny\n"
+    assert await _logs(execs) == told
+    assert await _logs(execs, tail_lines=2) == told
+    assert await _logs(execs, tail_lines=1) == "y\n"
+    assert "no longer stored" in await _logs(execs, exec_id=first.record.exec_id)
 
 
 async def test_exec_whose_end_only_a_list_has_seen_is_settled_when_its_sandbox_ends(
