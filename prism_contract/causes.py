@@ -47,7 +47,7 @@ ALL_RECOVERIES: Final = 999_999_999
 KEEP_REPORT: Final = 999_999_998
 #: Metadata key of a retry: the milliseconds since the first attempt of its call (docs/adr/0251).
 RETRY_AGE: Final = "prism-retry-age-ms"
-#: A STOPPING sandbox with one of these reasons starts again by itself.
+#: A STOPPING sandbox with one of these reasons starts again by itself, unless it `stays_stopped`.
 _RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
 #: Reasons that report a problem of a sandbox, but do not explain why it stopped running.
@@ -64,11 +64,13 @@ class Condition:
         sandbox: Name of the sandbox.
         state: The name of its state, such as STOPPED.
         reason: The reason of this state.
+        stays_stopped: A drain stops it, and it does not start again by itself.
     """
 
     sandbox: str
     state: str
     reason: str
+    stays_stopped: bool = False
 
     @property
     def cause(self) -> str:
@@ -82,7 +84,8 @@ class Condition:
         """The kind of retry that can help, as in `PrismError.retry`."""
         if self.reason == "NO_SUITABLE_NODE":
             return None
-        restarts = self.state == "STOPPING" and self.reason in _RESTARTING
+        is_stopping = self.state == "STOPPING" and not self.stays_stopped
+        restarts = is_stopping and self.reason in _RESTARTING
         if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
         return RECREATE if self.reason in CLUSTER_FAULTS else None

@@ -18,7 +18,7 @@ from prism_cli.node.draining import (
     describe,
     only_copy_of,
     sandboxes_on,
-    sandboxes_to_delete,
+    sandboxes_to_stop,
     wait_until_empty,
     wait_until_lost,
     wait_until_started,
@@ -194,7 +194,7 @@ def drain(
         float | None,
         time_option(
             "--deadline",
-            "Time until the sandboxes that are not rescheduled are removed, such as 10m.  "
+            "Time until the sandboxes that do not start again are stopped, such as 10m.  "
             "[default: 0s, after a confirmation on a terminal]",
             may_be_zero=True,
         ),
@@ -207,26 +207,25 @@ def drain(
         ),
     ] = False,
 ) -> None:
-    """Remove all sandboxes from a node, for example before maintenance.
+    """Move all sandboxes away from a node, for example before maintenance.
 
-    The node gets no new sandboxes. Virtual machines move with their programs, unless they have a
-    volume or use the default image `host`. Sandboxes with `--on-node-loss restore` start again on
-    other nodes with all their files. Sandboxes with `reschedule` start again without their files.
-    All other sandboxes keep running until the deadline, and are then removed, so stop any that you
-    want to keep. Stopped sandboxes, volumes, snapshots and saved images move to other nodes. The
-    command lists everything that cannot move, with the reason. With --wait, its exit status is then
-    1.
+    The node gets no new sandboxes. All sandboxes move to other nodes with their files, and so do
+    volumes, snapshots and saved images. Virtual machines keep their programs, unless they have a
+    volume or use the default image `host`. Sandboxes with `--on-node-loss reschedule` or `restore`
+    start again by themselves. All other sandboxes run until the deadline, and then stay stopped
+    until `prismctl start`. The command lists everything that cannot move, with the reason. With
+    --wait, its exit status is then 1.
     """
     with Client(settings.client_config()) as client:
         before = sandboxes_on(client, node) if wait or not deadline else []
-        names = [] if deadline else sandboxes_to_delete(before)
+        names = [] if deadline else sandboxes_to_stop(before)
         asks = deadline is None and sys.stdin.isatty() and sys.stderr.isatty()
         if names and asks:
-            typer.confirm(f"Remove {describe(names)} now?", abort=True, err=True)
+            typer.confirm(f"Stop {describe(names)} now?", abort=True, err=True)
         request = node_pb2.DrainNodeRequest(node=node, deadline=to_duration(deadline))
         drained = client.call(lambda stubs: stubs.nodes.DrainNode, request)
         if names and not asks:
-            print_message(f"removing {describe(names)}, because they are not rescheduled")
+            print_message(f"stopping {describe(names)}; the files are kept")
         if wait:
             drained = wait_until_empty(
                 client, drained.id, Deadline((deadline or 0.0) + client.connection.timeout_s)

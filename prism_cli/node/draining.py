@@ -21,20 +21,14 @@ _POLL_INTERVAL_S: Final = 0.5
 _NAMES_MAX: Final = 5
 
 
-#: A drain does not delete sandboxes in these states: they are no longer on the node, are already
-#: being deleted, or keep their files.
-_STATES_NOT_DELETED: Final = (
-    pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_STOPPING,
-    pb.SANDBOX_STATE_STOPPED, pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SAVED,
-)  # fmt: skip
-#: A sandbox is rescheduled only in these states, because an ended one has nothing left to run.
-_RESCHEDULABLE: Final = (
+#: The states in which a drain has programs to end.
+_RUNNING: Final = (
     pb.SANDBOX_STATE_SCHEDULED,
     pb.SANDBOX_STATE_STARTING,
     pb.SANDBOX_STATE_READY,
     pb.SANDBOX_STATE_PAUSED,
 )
-#: The states of a moved sandbox before it runs again. A virtual machine is briefly QUEUED after a
+#: The states of a moved sandbox before it runs again. A sandbox is briefly QUEUED after a
 #: move. PENDING is not included, because it means that no node was found.
 _ARRIVING: Final = (pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING)
 
@@ -53,20 +47,14 @@ def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
         raise PermissionDeniedError("only operators can drain a node") from error
 
 
-def sandboxes_to_delete(sandboxes: Sequence[pb.Sandbox]) -> list[str]:
-    """Return the names of the sandboxes that a drain deletes instead of moving them."""
-    return [
-        one.name
-        for one in sandboxes
-        if one.state not in _STATES_NOT_DELETED and not _is_rescheduled(one)
-    ]
+def sandboxes_to_stop(sandboxes: Sequence[pb.Sandbox]) -> list[str]:
+    """Return the names of the sandboxes that a drain stops, and does not start again."""
+    return [one.name for one in sandboxes if one.state in _RUNNING and not _starts_again(one)]
 
 
-def _is_rescheduled(sandbox: pb.Sandbox) -> bool:
+def _starts_again(sandbox: pb.Sandbox) -> bool:
     moves = sandbox.spec.on_node_loss in (pb.ON_NODE_LOSS_RESCHEDULE, pb.ON_NODE_LOSS_RESTORE)
-    if not moves and not sandbox.can_save_memory:
-        return False
-    return sandbox.state in _RESCHEDULABLE
+    return moves or sandbox.can_save_memory
 
 
 def describe(names: Sequence[str]) -> str:

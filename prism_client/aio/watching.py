@@ -335,7 +335,9 @@ def is_being_saved(sandbox: pb.Sandbox) -> bool:
 
 def condition_of(sandbox: pb.Sandbox) -> Condition:
     """Return the condition that explains why a sandbox does not run."""
-    return Condition(sandbox.name, state_name(sandbox.state), sandbox.reason)
+    moves = sandbox.spec.on_node_loss in (pb.ON_NODE_LOSS_RESCHEDULE, pb.ON_NODE_LOSS_RESTORE)
+    stays_stopped = sandbox.reason == "NODE_DRAINED" and not (moves or sandbox.has_saved_memory)
+    return Condition(sandbox.name, state_name(sandbox.state), sandbox.reason, stays_stopped)
 
 
 def is_moving(sandbox: pb.Sandbox) -> bool:

@@ -353,7 +353,7 @@ class Gate:
         if self._is_attach and row.interrupted_by and error.reason == NotFoundError.reason:
             if row.placed_epoch != before.placed_epoch and _has_moved(before, row):
                 return _repeat(row)  # the node may have got the sandbox back, and not run it yet
-            text = f"sandbox {row.name} was started again, without its earlier commands"
+            text = f"sandbox {row.name} had to leave its node, and has lost its earlier commands"
             condition = Condition(row.name, row.state.public.name, row.interrupted_by)
             return condition.explain(SandboxGoneError(text))
         return error

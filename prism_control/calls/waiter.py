@@ -245,7 +245,7 @@ class SandboxWaiter:
 def _has_ended(row: SandboxRow) -> bool:
     """Return whether a sandbox will not become READY by itself.
 
-    A sandbox that stops because of a drain or a preemption has not ended: it starts again.
+    A sandbox that stops and then starts again, as after a preemption, has not ended.
     """
     return row.state in _NEVER_READY and row.state not in RESTARTING_STATES
 
@@ -273,7 +273,8 @@ def condition_of(row: SandboxRow) -> Condition:
         return Condition(row.name, row.state.public.name, NO_SUITABLE_NODE)
     has_moved = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY)
     reason = row.interrupted_by if has_moved and row.interrupted_by else row.reason
-    return Condition(row.name, row.state.public.name, reason)
+    stays_stopped = row.state is SandboxState.STOPPING
+    return Condition(row.name, row.state.public.name, reason, stays_stopped)
 
 
 def _why(row: SandboxRow) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
 
@@ -23,7 +24,7 @@ from prism_control.calls.context import ApiContext, commit
 from prism_control.encoding.rows import assignment_proto, sanitize_agent_text
 from prism_control.metrics import LeaderMetrics
 from prism_control.state.machine import Machine
-from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
+from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, spec_after_move
 
 logger = logging.getLogger(__name__)
 
@@ -117,6 +118,8 @@ class Mover:
         target = machine.find_node(move.target_id)
         rows = [row for row in map(machine.sandbox_by_id, move.sandbox_ids) if row is not None]
         volumes = [row for row in map(machine.volume, move.volumes) if row is not None]
+        # The files of a network volume stay where they are.
+        volumes = [row for row in volumes if not row.directory]
         size_bytes = sum(it.spec.disk_bytes for it in rows) + sum(it.size_bytes for it in volumes)
         options = call_options(_STEP_TIMEOUT_S + size_bytes / MIB)
         offer = agent_pb2.OfferMoveRequest(
@@ -140,7 +143,8 @@ class Mover:
                 volume_bytes={row.id: row.size_bytes for row in volumes},
             )
             for row in rows:
-                assignment = assignment_proto(row, with_spec=True)
+                moved = replace(row, spec=spec_after_move(row.spec))
+                assignment = assignment_proto(moved, with_spec=True)
                 request.sandboxes.add(assignment=assignment, runtime=row.runtime)
             await call_agent(agents[1].ReceiveMove(request, **options), target.name)
         finally:

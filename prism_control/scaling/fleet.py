@@ -5,24 +5,32 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, MutableSet
+from collections.abc import Collection, Iterable, Iterator, MutableSet
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scaling.schedules import scheduled_minimum
+from prism_control.scheduler.drains import can_move_disks, leaves_surplus_node
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.placement import Uniform
-from prism_control.scheduler.views import NodeView, Shape, shape_of, shape_of_stopped, view_of_group
+from prism_control.scheduler.views import (
+    NodeView,
+    Shape,
+    shape_of,
+    shape_of_stopped,
+    shape_of_waiting,
+    view_of_group,
+)
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_GROUP_CANNOT_GROW, SandboxState
+from prism_control.state.model import NODE_DRAINED, NODE_GROUP_CANNOT_GROW, SandboxRow, SandboxState
+from prism_control.state.moves import waits_after_drain
 from prism_control.state.node_groups import (
     InstanceChange,
     InstanceRow,
     InstanceState,
     NodeGroupRow,
 )
-from prism_control.state.nodes import NodeState, offers
-from prism_control.state.saving_handlers import can_be_saved
+from prism_control.state.nodes import NodeRow, NodeState, offers
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 
@@ -74,7 +82,7 @@ def _free(view: NodeView) -> Amounts:
 
 
 def _count_saved(machine: Machine) -> dict[Shape, Counter[Shape]]:
-    """Count the saved sandboxes that wait on their nodes.
+    """Count the sandboxes that wait on their nodes, and can move: saved ones, or those that leave.
 
     The outer key is their shape on their own node. The inner key is their shape on another node,
     which includes disk space.
@@ -84,7 +92,14 @@ def _count_saved(machine: Machine) -> dict[Shape, Counter[Shape]]:
         if row.saved is not None:
             whole = shape_of_stopped(row)
             saved.setdefault(whole._replace(disk_bytes=0, gang=None), Counter())[whole] += 1
+        elif _is_on_surplus_node(machine, row):
+            saved.setdefault(shape_of_waiting(row), Counter())[shape_of_stopped(row)] += 1
     return saved
+
+
+def _is_on_surplus_node(machine: Machine, row: SandboxRow) -> bool:
+    instance = machine.instance(row.node_name)
+    return instance is not None and instance.state is InstanceState.LEAVING
 
 
 class Fleet:
@@ -505,14 +520,15 @@ class Fleet:
         return total
 
     def moving(self) -> Counter[Shape]:
-        """Count the sandboxes that will move away from nodes that will be reclaimed soon.
+        """Count the sandboxes that need another node, because theirs is reclaimed or drained.
 
         Gangs are left out, because the room for a member depends on where the others are.
         """
-        shapes = Counter[Shape]()
+        rows = [*filter(self._needs_other_node, self._machine.in_state(SandboxState.QUEUED))]
         for row in self._instances.values():
             if row.state is InstanceState.ENDING and row.name in self._views:
-                shapes.update(self._movable_shapes(self._views[row.name]))
+                rows += self._leaving_reclaimed(self._views[row.name].row)
+        shapes = _count_shapes(rows)
         return Counter({shape: count for shape, count in shapes.items() if shape.gang is None})
 
     def make_room_to_move(self, shape: Shape, count: int) -> Amounts:
@@ -601,7 +617,11 @@ class Fleet:
             scarce: Shapes for which this decision has found too little room. They are not tried
                 again, because each attempt visits all nodes. New ones are added.
         """
-        shapes = self._movable_shapes(source)
+        shapes = _count_shapes(
+            row
+            for row in self._machine.sandboxes_on(source.row.id)
+            if row.state in _HAS_PROCESSES and leaves_surplus_node(row, source.row)
+        )
         if not scarce.isdisjoint(shapes):
             return False
         for shape, count in shapes.items():
@@ -611,18 +631,30 @@ class Fleet:
                 return False
         return True
 
-    def _movable_shapes(self, source: NodeView) -> Counter[Shape]:
-        """Count the sandboxes that move to other nodes if their node leaves."""
-        specs = Counter(
-            row.spec
-            for row in self._machine.sandboxes_on(source.row.id)
-            if row.state in _HAS_PROCESSES
-            and (row.spec.reschedules or can_be_saved(row, source.row))
-        )
-        shapes = Counter[Shape]()
-        for spec, count in specs.items():
-            shapes[shape_of(spec)._replace(image="", image_name="")] += count
-        return shapes
+    def _needs_other_node(self, row: SandboxRow) -> bool:
+        """Return whether a queued sandbox can move, and `_expect_moves` does not count it."""
+        view = self._views.get(row.node_name)
+        if view is None or not waits_after_drain(row) or _is_on_surplus_node(self._machine, row):
+            return False
+        # Sandboxes that may have to move together move only from a node that is emptied.
+        is_tied = row.spec.volumes or row.spec.private
+        return can_move_disks(view.row) and (view.row.cordoned or not is_tied)
+
+    def _leaving_reclaimed(self, node: NodeRow) -> Iterator[SandboxRow]:
+        """Yield the sandboxes that have run until the end of their node was announced, and move."""
+        for row in self._machine.sandboxes_on(node.id):
+            was_stopped = row.reason == NODE_DRAINED and row.state is not SandboxState.QUEUED
+            has_run = row.state in _HAS_PROCESSES or was_stopped
+            if has_run and (row.spec.reschedules or can_move_disks(node)):
+                yield row
+
+
+def _count_shapes(rows: Iterable[SandboxRow]) -> Counter[Shape]:
+    """Count sandboxes by what they need on another node."""
+    shapes = Counter[Shape]()
+    for spec, count in Counter(row.spec for row in rows).items():
+        shapes[shape_of(spec)._replace(image="", image_name="", volumes=())] += count
+    return shapes
 
 
 def _room(view: NodeView, shape: Shape) -> int:

@@ -1,23 +1,24 @@
-"""Removal of sandboxes from nodes that are being drained, or that leave their node group."""
+"""Decides when sandboxes stop on nodes that are being drained, or that leave their node group."""
 
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import Final, NamedTuple
 
 from prism_control.state.commands import MoveSandboxes
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     SandboxRow,
     SandboxState,
-    keeps_files_in_drain,
     lets_calls_finish,
     starts_from_saved_copy,
 )
+from prism_control.state.moves import KEEPS_FILES_VERSION
 from prism_control.state.node_groups import InstanceState
-from prism_control.state.nodes import NodeRow
+from prism_control.state.nodes import NodeRow, offers
 from prism_control.state.saving_handlers import can_be_saved, is_saved_on_node
 from prism_control.state.specs import OnNodeLoss
+from prism_daemon_base.capabilities import Capability
 
 #: Maximum sandboxes in one command, because a log entry is applied without interruption.
 MOVES_MAX: Final = 1000
@@ -36,15 +37,26 @@ _MOVABLE: Final = frozenset(
 )
 
 
-#: Sandboxes that may be rescheduled leave a node of a node group when the node has been in a state
-#: for this time. A LEAVING node may be needed again. An ENDING node is reclaimed after about two
-#: minutes, in which a replacement must start first.
-_MOVE_AFTER_MS: Final = {InstanceState.LEAVING: 600_000, InstanceState.ENDING: 60_000}
-#: The delays for sandboxes whose memory or files are saved. These sandboxes leave an ENDING node at
-#: once, because copying their data takes time.
-_SAVE_AFTER_MS: Final = {**_MOVE_AFTER_MS, InstanceState.ENDING: 0}
+#: Sandboxes leave a node of a node group when the node has been in a state for this time. A LEAVING
+#: node may be needed again. An ENDING node is reclaimed after about two minutes, and copying files
+#: takes time.
+_MOVE_AFTER_MS: Final = {InstanceState.LEAVING: 600_000, InstanceState.ENDING: 0}
 #: Until this time, the running calls of restorable sandboxes may finish.
 _FINISH_UNTIL_MS: Final = {InstanceState.LEAVING: 1_200_000, InstanceState.ENDING: 60_000}
+
+
+class _Source(NamedTuple):
+    """A node that is to be empty."""
+
+    node: NodeRow
+    #: The deadline of its drain has passed.
+    is_overdue: bool
+    #: Its provider has announced its end.
+    is_reclaimed: bool
+    #: The running calls of restorable sandboxes may still finish.
+    has_time: bool
+    #: False while an older control node would delete the files of a sandbox. The sandbox runs on.
+    keeps_files: bool
 
 
 class DrainPlanner:
@@ -55,16 +67,14 @@ class DrainPlanner:
         self._next_check_ms: dict[str, int] = {}
 
     def due(self, machine: Machine, now_ms: int) -> MoveSandboxes | None:
-        """Return the next sandboxes to move or remove, all on one node; None if there are none.
+        """Return the next sandboxes to stop, all on one node; None if there are none.
 
         Sandboxes whose command is not applied yet are returned again, which is harmless.
         """
-        #: By node name: whether it is time to move the sandboxes that restart from their image,
-        #: too.
         leaving = {
-            row.name: now_ms - row.change_ms >= _MOVE_AFTER_MS[row.state]
+            row.name: row.state
             for row in machine.instances()
-            if now_ms - row.change_ms >= _SAVE_AFTER_MS.get(row.state, math.inf)
+            if now_ms - row.change_ms >= _MOVE_AFTER_MS.get(row.state, math.inf)
         }
         late = {
             row.name
@@ -80,41 +90,57 @@ class DrainPlanner:
         for node in draining.values():
             if self._next_check_ms.get(node.id, 0) > now_ms:
                 continue
-            moves_all = node.drain_ms or leaving[node.name]
-            has_time = node.name not in late and not 0 < node.drain_ms <= now_ms
-            sandbox_ids = [
-                row.id
-                for row in machine.sandboxes_on(node.id)
-                if (moves_all or _is_saved_first(row, node) or _restores_on_node_loss(row))
-                and _must_leave(row, node, now_ms, has_time)
-            ]
+            is_overdue = 0 < node.drain_ms <= now_ms
+            source = _Source(
+                node,
+                is_overdue,
+                is_reclaimed=leaving.get(node.name) is InstanceState.ENDING,
+                has_time=node.name not in late and not is_overdue,
+                keeps_files=machine.command_version >= KEEPS_FILES_VERSION,
+            )
+            rows = machine.sandboxes_on(node.id)
+            sandbox_ids = [row.id for row in rows if _must_leave(row, source)]
             if sandbox_ids:
-                return MoveSandboxes(node.id, tuple(sandbox_ids[:MOVES_MAX]), has_time)
+                return MoveSandboxes(node.id, tuple(sandbox_ids[:MOVES_MAX]), source.has_time)
             self._next_check_ms[node.id] = now_ms + _CHECK_INTERVAL_MS
         return None
 
 
-def _is_saved_first(row: SandboxRow, node: NodeRow) -> bool:
-    has_processes = row.state in _MOVABLE and row.state is not SandboxState.QUEUED
-    return has_processes and can_be_saved(row, node)
+def leaves_surplus_node(row: SandboxRow, node: NodeRow) -> bool:
+    """Return whether a running sandbox is interrupted, only so that its node can be stopped."""
+    if can_be_saved(row, node) or _restores_on_node_loss(row):
+        return True
+    # Other sandboxes of its private network may stay, and then its disk could not move.
+    return row.spec.reschedules and row.spec.private is None and can_move_disks(node)
+
+
+def can_move_disks(node: NodeRow) -> bool:
+    """Return whether stopped sandboxes can leave a node."""
+    return offers(node, Capability.VOLUMES)
 
 
 def _restores_on_node_loss(row: SandboxRow) -> bool:
     return row.spec.on_node_loss is OnNodeLoss.RESTORE
 
 
-def _must_leave(row: SandboxRow, node: NodeRow, now_ms: int, has_time: bool) -> bool:
+def _must_leave(row: SandboxRow, source: _Source) -> bool:
+    node = source.node
     if lets_calls_finish(row):
-        return not has_time
-    if is_saved_on_node(row) or starts_from_saved_copy(row):
+        return not source.has_time
+    if row.state is SandboxState.FAILED:
+        return source.is_overdue
+    if row.state not in _MOVABLE or is_saved_on_node(row) or starts_from_saved_copy(row):
         return False
-    if _is_saved_first(row, node):
+    if _restores_on_node_loss(row):
         return True
-    if row.spec.reschedules and row.state in _MOVABLE:
-        return True
-    if row.state in (
-        SandboxState.DELETING,
-        SandboxState.STOPPING_TO_RESCHEDULE,
-    ) or keeps_files_in_drain(row):
+    if row.state is SandboxState.QUEUED:
         return False
-    return 0 < node.drain_ms <= now_ms
+    if can_be_saved(row, node):
+        return True
+    if not source.keeps_files:
+        return False
+    if source.is_overdue or (node.drain_ms and row.spec.reschedules):
+        return True
+    if source.is_reclaimed:
+        return can_move_disks(node)
+    return leaves_surplus_node(row, node)

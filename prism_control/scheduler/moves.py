@@ -17,7 +17,7 @@ from prism_control.state.model import (
     keeps_files_in_drain,
 )
 from prism_control.state.move_handlers import Bundle, anti_affinity_gangs, bundles
-from prism_control.state.moves import MoveRow, is_at_rest
+from prism_control.state.moves import MoveRow, is_at_rest, waits_after_drain
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import NodeRow, NodeState, offers
 from prism_control.state.only_copies import is_build_cache, of_project
@@ -119,8 +119,8 @@ class _Cluster:
         With `will_run_on_target`, the target may belong to a node group, even if the source node is
         idle.
         """
-        if bundle.is_pinned_to_node:
-            return [], "sandboxes with network volumes or with a cache of builds do not move"
+        if reason := bundle.why_pinned(self.machine.command_version):
+            return [], reason
         if not offers(source, Capability.VOLUMES):
             return [], "prism-agent does not run as root there"
         if len(bundle.sandboxes) > _SANDBOXES_MAX:
@@ -143,14 +143,19 @@ class _Cluster:
             if max(view.disk_free, 0) >= sum(row.spec.disk_bytes for row in stopped)
             and not (apart and apart & anti_affinity_gangs(self.machine.sandboxes_on(view.row.id)))
         ]
-        if waiting := [shape_of_stopped(row) for row in stopped if _is_saved_and_queued(row)]:
+        if waiting := [shape_of_stopped(row) for row in stopped if _is_queued(row)]:
             views.sort(key=lambda view: not all(map(view.fits, waiting)))
         return views, None if views else "no suitable node has room for it"
+
+    def blocking_sandbox(self, bundle: Bundle, node: NodeRow) -> str | None:
+        """Return the name of a sandbox that keeps a bundle from moving now, if there is one."""
+        version = self.machine.command_version
+        return next((it.name for it in bundle.sandboxes if not is_at_rest(it, node, version)), None)
 
     def reserve_capacity(self, move: MoveRow) -> None:
         """Keep room on the target of a move for the sandboxes that will start there."""
         rows = map(self.machine.sandbox_by_id, move.sandbox_ids)
-        if waiting := [row for row in rows if row is not None and _is_saved_and_queued(row)]:
+        if waiting := [row for row in rows if row is not None and _is_queued(row)]:
             for view in self._candidates(is_idle=False):
                 for row in waiting if view.row.id == move.target_id else ():
                     view.allocate(shape_of_stopped(row).needs, 1)
@@ -196,7 +201,7 @@ class MovePlanner:
     """Chooses the moves. It remembers failures, and since when nodes are idle.
 
     Nodes are emptied if they are drained, leave their node group, or are idle nodes of a group.
-    A queued saved sandbox moves to a node with free capacity.
+    A queued sandbox that is saved, or that a drain has stopped, moves to a node with free capacity.
     """
 
     def __init__(self) -> None:
@@ -256,7 +261,7 @@ class MovePlanner:
             for bundle in source_bundles:
                 if is_full(source):
                     break
-                if bundle.names in under_way or _blocking_sandbox(bundle, source):
+                if bundle.names in under_way or cluster.blocking_sandbox(bundle, source):
                     continue
                 target_id = self._choose(bundle, cluster.targets(bundle, source)[0], now_ms)
                 # If the best node is busy, the move waits: from a worse node, the data may have to
@@ -277,7 +282,7 @@ class MovePlanner:
         busy: Counter[str],
         new_id: Callable[[], str],
     ) -> Iterator[MoveRow]:
-        """Yield moves of queued saved sandboxes to nodes with free capacity."""
+        """Yield moves of queued sandboxes to nodes with free capacity."""
         queued = filter(_can_move_to_free_node, cluster.machine.in_state(SandboxState.QUEUED))
         for row in heapq.nsmallest(_WAITING_MAX, queued, key=queue_entry):
             bundle = Bundle((row,), ())
@@ -339,25 +344,20 @@ class MovePlanner:
         views, reason = cluster.targets(bundle, node)
         if reason:
             return reason
-        # A drain ends all other sandboxes by itself.
-        if not node.drain_ms and (name := _blocking_sandbox(bundle, node)):
+        # A drain stops all other sandboxes by itself.
+        if not node.drain_ms and (name := cluster.blocking_sandbox(bundle, node)):
             return f"sandbox {name} must be stopped or deleted first"
         best = min((self._failure(bundle, view) for view in views), key=lambda each: each.attempts)
         return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else None
 
 
-def _is_saved_and_queued(row: SandboxRow) -> bool:
-    return row.state is SandboxState.QUEUED and row.saved is not None
+def _is_queued(row: SandboxRow) -> bool:
+    return row.state is SandboxState.QUEUED
 
 
 def _can_move_to_free_node(row: SandboxRow) -> bool:
     is_tied = row.spec.volumes or row.spec.private or (row.displaced_by and gang_of(row))
-    return _is_saved_and_queued(row) and not is_tied
-
-
-def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str | None:
-    """Return the name of a sandbox that keeps a bundle from moving now; None if there is none."""
-    return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), None)
+    return (row.saved is not None or waits_after_drain(row)) and not is_tied
 
 
 def _describe(bundle: Bundle) -> list[str]:

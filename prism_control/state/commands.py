@@ -387,11 +387,11 @@ class ResumeSandbox(Struct, frozen=True, array_like=True, gc=False, tag=15):
 
 
 class DrainNode(Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """Cordons a node and removes all its sandboxes. Result: NodeOk, or Refused (NOT_FOUND).
+    """Cordons a node and moves all its sandboxes away. Result: NodeOk, or Refused (NOT_FOUND).
 
     Attributes:
         node: Id or exact name.
-        deadline_ms: Time from now until the sandboxes that cannot be moved are deleted.
+        deadline_ms: Time from now until the sandboxes that do not start again are stopped.
     """
 
     node: str
@@ -410,10 +410,10 @@ class RemoveNode(Struct, frozen=True, array_like=True, gc=False, tag=55):
 
 
 class MoveSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """Moves or deletes sandboxes of a draining node, and ignores all others. Result: Applied.
+    """Stops sandboxes of a node that is to be empty, and ignores all others. Result: Applied.
 
-    A sandbox that is moved is STOPPING until its node reports that it has ended, and only then
-    PENDING. With `has_time`, the running calls of restorable sandboxes may finish first.
+    A sandbox is STOPPING until its node reports that it has ended, and leaves the node only then.
+    With `has_time`, the running calls of restorable sandboxes may finish first.
     """
 
     node_id: str

@@ -5,6 +5,8 @@
 3. Place: the scheduler chooses a node. `restart` keeps the node and the disk instead.
 4. Start from a `Source`. If the node fails at that, `try_another_node` goes back to step 2.
 
+A sandbox that needs its disk keeps its placement instead: `stop_to_move`, a move, and `restart`.
+
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
 
@@ -19,6 +21,7 @@ from prism_control.state import history_handlers, restores
 from prism_control.state.histories import RejectNode
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
+    NODE_DRAINED,
     DesiredState,
     SandboxRow,
     SandboxState,
@@ -27,6 +30,9 @@ from prism_control.state.model import (
     gang_of,
     is_recovering_from_history,
 )
+from prism_control.state.moves import KEEPS_FILES_VERSION
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import NodeRow
 from prism_control.state.results import Applied
 from prism_control.state.saving_handlers import (
     BEING_SAVED,
@@ -52,6 +58,13 @@ _FAILED_NODES_MAX: Final = 8
 def is_meant_to_run(row: SandboxRow) -> bool:
     """Return whether the policy RESCHEDULE applies: nobody has stopped or deleted the sandbox."""
     return next_state(row.state, Cause.RESCHEDULE) is not None
+
+
+def is_reclaimed(tables: Tables, node: NodeRow) -> bool:
+    """Return whether a provider has announced the end of a node, which is then like a drain."""
+    instance = tables.instances.get(node.name)
+    is_ending = instance is not None and instance.state is InstanceState.ENDING
+    return is_ending and tables.command_version >= KEEPS_FILES_VERSION
 
 
 def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, seen_ms: int) -> None:
@@ -111,6 +124,24 @@ def evict(
         message=message,
         transition=transition,
         **changes,
+    )
+
+
+def stop_to_move(tables: Tables, row: SandboxRow, message: str, grace_ms: int) -> None:
+    """Stop a sandbox whose node is to be empty. It then moves with its disk (docs/adr/0140).
+
+    It starts again by itself only with the policy RESCHEDULE. The owners of other sandboxes do not
+    expect that their programs are gone, so they must get an error.
+    """
+    cause = Cause.PREEMPT if row.spec.reschedules else Cause.STOP
+    tables.update_sandbox(
+        row,
+        state=next_state(row.state, cause),
+        desired=DesiredState.STOPPED,
+        grace_ms=grace_ms,
+        reason=NODE_DRAINED,
+        interrupted_by=NODE_DRAINED,
+        message=f"{message}; it keeps its files",
     )
 
 

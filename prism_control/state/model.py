@@ -61,7 +61,7 @@ class SandboxState(enum.IntEnum):
     QUEUED = 12
     #: Paused to disk: no process runs; the files and the memory are kept.
     SAVED = 13
-    #: The sandbox was preempted. It is being stopped, and will be QUEUED with its files.
+    #: It was preempted or drained. It is being stopped, and will be QUEUED with its files.
     STOPPING_TO_QUEUE = 14
     #: It was preempted or drained. Its processes are being stopped, and it will be PENDING.
     STOPPING_TO_RESCHEDULE = 15
@@ -137,7 +137,7 @@ PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 #: Reason of a sandbox that its node has stopped, because the node had no contact with a leader and
 #: the sandbox may be started on another node.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
-#: Reason of a sandbox that is removed from a draining node.
+#: Reason of a sandbox that was stopped because its node is drained, or leaves its node group.
 NODE_DRAINED: Final = "NODE_DRAINED"
 #: Reason of a sandbox that was preempted by a sandbox with a higher priority.
 PREEMPTED: Final = "PREEMPTED"
@@ -269,7 +269,7 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
             preempted it.
         displaced_by: Id of the sandbox that has preempted it; empty when it is placed again.
         claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
-        interrupted_by: The reason for which it was last rescheduled.
+        interrupted_by: The reason for which it last had to leave a node.
         memory_format: The format that a node must support to resume its saved memory; empty means
             that the memory cannot be saved.
         saved: Set from the time its memory is saved until it runs again.

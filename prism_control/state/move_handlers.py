@@ -12,7 +12,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from prism_control.state.model import SandboxRow, SandboxState
-from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, is_at_rest
+from prism_control.state.moves import (
+    KEEPS_FILES_VERSION,
+    BeginMove,
+    CancelMove,
+    FinishMove,
+    MoveRow,
+    is_at_rest,
+    spec_after_move,
+)
 from prism_control.state.nodes import EGRESS_LABEL, EGRESS_READY, NodeState
 from prism_control.state.only_copies import is_build_cache
 from prism_control.state.results import Applied, RefusalKind, Refused
@@ -38,12 +46,17 @@ class Bundle(NamedTuple):
         """The disk space that is allocated to the bundle on its node. Volumes do not count."""
         return sum(row.spec.disk_bytes for row in self.sandboxes)
 
-    @property
-    def is_pinned_to_node(self) -> bool:
-        """Whether the bundle has a volume that never moves: a network volume, or a build cache."""
-        # A network volume may have left the node of its sandbox.
-        is_on_network = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
-        return is_on_network or any(row.directory or is_build_cache(row) for row in self.volumes)
+    def why_pinned(self, command_version: int) -> str | None:
+        """Return why the bundle cannot leave its node; None if it can."""
+        if any(map(is_build_cache, self.volumes)):
+            return "sandboxes with a cache of builds do not move"
+        used = {
+            (it.name, it.epoch) for row in self.sandboxes for it in row.spec.volumes if it.directory
+        }
+        held = {(row.name, row.epoch) for row in self.volumes if row.directory}
+        if (used or held) and command_version < KEEPS_FILES_VERSION:
+            return "sandboxes with network volumes move when all control nodes are upgraded"
+        return None if used <= held else "another node has used its network volume meanwhile"
 
 
 def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> list[Bundle]:
@@ -98,14 +111,18 @@ def finish(tables: Tables, command: FinishMove) -> Applied | Refused:
         return Refused(RefusalKind.WRONG_STATE, problem)
     target = tables.nodes[move.target_id]
     for name in move.volumes:
-        tables.put_volume(replace(tables.volumes[name], node_id=target.id, node_name=target.name))
+        volume = tables.volumes[name]
+        epoch = volume.epoch + 1 if volume.directory else volume.epoch
+        tables.put_volume(replace(volume, node_id=target.id, node_name=target.name, epoch=epoch))
     for key in move.sandbox_ids:
         row = tables.sandboxes[key]
         is_queued = row.state is SandboxState.QUEUED
+        spec = spec_after_move(row.spec)
         # The placement does not change. So a new placement always replaces the remains of a
         # cancelled move.
         tables.update_sandbox(
             row,
+            spec=spec if spec is row.spec else tables.intern(spec),
             node_id=target.id,
             node_name=target.name,
             message=f"waits until its node {target.name!r} has room" if is_queued else row.message,
@@ -134,9 +151,9 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str | None:
     wanted = move.sandbox_ids, move.volumes
     on_source = bundles(tables.placed_on(source.id), volumes)
     bundle = next((each for each in on_source if each.names == wanted), None)
-    if bundle is None or bundle.is_pinned_to_node:
+    if bundle is None or bundle.why_pinned(tables.command_version):
         return "these sandboxes and volumes can only move together with others"
-    if not all(is_at_rest(row, source) for row in bundle.sandboxes):
+    if not all(is_at_rest(row, source, tables.command_version) for row in bundle.sandboxes):
         return "a sandbox is not stopped"
     memory_formats = {each.name: each.memory_format for each in target.runtimes if each.ready}
     saved = (row for row in bundle.sandboxes if row.saved is not None)

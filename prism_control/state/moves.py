@@ -6,11 +6,17 @@ before you change a row.
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Final
 
-from prism_control.state.model import SandboxRow, SandboxState
+from msgspec import Struct
+from msgspec.structs import replace
+
+from prism_control.state.model import NODE_DRAINED, SandboxRow, SandboxState
 from prism_control.state.nodes import NodeRow
-from prism_control.state.specs import KeptRoom
+from prism_control.state.specs import KeptRoom, OnNodeLoss, Spec
+
+#: From this command version on, sandboxes that must leave a node take their files with them.
+KEEPS_FILES_VERSION: Final = 3
 
 
 class MoveRow(Struct, frozen=True, array_like=True, gc=False):
@@ -60,9 +66,23 @@ class CancelMove(Struct, frozen=True, array_like=True, gc=False, tag=102):
     move_id: str
 
 
-def is_at_rest(row: SandboxRow, node: NodeRow) -> bool:
+def is_at_rest(row: SandboxRow, node: NodeRow, command_version: int) -> bool:
     """Return whether a sandbox has files on its node, and no processes now or soon."""
     if row.state is SandboxState.QUEUED:
-        must_leave_node = node.cordoned and not row.spec.reschedules
-        return must_leave_node or row.saved is not None
+        if command_version < KEEPS_FILES_VERSION:
+            return (node.cordoned and not row.spec.reschedules) or row.saved is not None
+        needs_disk = row.spec.on_node_loss is not OnNodeLoss.RESTORE
+        return (node.cordoned and needs_disk) or row.saved is not None or waits_after_drain(row)
     return row.state is SandboxState.STOPPED or row.state is SandboxState.SAVED
+
+
+def waits_after_drain(row: SandboxRow) -> bool:
+    """Return whether a drain has stopped a sandbox that starts again on any node with room."""
+    return row.state is SandboxState.QUEUED and row.reason == NODE_DRAINED and row.saved is None
+
+
+def spec_after_move(spec: Spec) -> Spec:
+    """Return the spec of a sandbox on its new node, where network volumes begin an epoch."""
+    if not any(mount.directory for mount in spec.volumes):
+        return spec
+    return replace(spec, volumes=tuple(replace(it, epoch=it.epoch + 1) for it in spec.volumes))

@@ -28,7 +28,13 @@ from prism_control.state.commands import (
     UnknownCommandError,
 )
 from prism_control.state.joining import GROUP_ADMISSION, AdmitAgent, locked_out_message
-from prism_control.state.life_cycle import evict, leave_node, lose_sandbox
+from prism_control.state.life_cycle import (
+    evict,
+    is_reclaimed,
+    leave_node,
+    lose_sandbox,
+    stop_to_move,
+)
 from prism_control.state.model import (
     NODE_DRAINED,
     RESTARTING_STATES,
@@ -38,6 +44,7 @@ from prism_control.state.model import (
     keeps_files_in_drain,
     starts_from_saved_copy,
 )
+from prism_control.state.moves import KEEPS_FILES_VERSION
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import (
     CERTIFIED_LABEL,
@@ -55,7 +62,7 @@ from prism_control.state.saving_handlers import (
     can_be_saved,
     is_saved_on_node,
 )
-from prism_control.state.specs import Pairs, ResourceAmounts
+from prism_control.state.specs import OnNodeLoss, Pairs, ResourceAmounts
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import drop_build_caches
@@ -293,7 +300,7 @@ def drain(tables: Tables, command: DrainNode) -> NodeOk | Refused:
 
 
 def move(tables: Tables, command: MoveSandboxes) -> Applied:
-    """Start to move sandboxes off a node that is to be empty; delete the others after its deadline.
+    """Stop sandboxes on a node that is to be empty: those that stay stopped, at its deadline.
 
     The next epoch begins only when the node reports that the current one has ended,
     so that there are never two running copies. Stopped sandboxes stay until `FinishMove` has moved
@@ -302,7 +309,7 @@ def move(tables: Tables, command: MoveSandboxes) -> Applied:
     node = tables.nodes.get(command.node_id)
     if node is None or not node.cordoned:
         return Applied()
-    is_overdue = 0 < node.drain_ms <= tables.now_ms
+    is_overdue = 0 < node.drain_ms <= tables.now_ms or is_reclaimed(tables, node)
     for key in command.sandbox_ids:
         row = tables.sandboxes.get(key)
         if row is not None and row.node_id == node.id and is_placed(row):
@@ -346,6 +353,10 @@ def _move(tables: Tables, row: SandboxRow, is_overdue: bool, has_time: bool) -> 
     can_save = can_be_saved(row, tables.nodes[row.node_id])
     if movable and can_save and row.state is not SandboxState.QUEUED:
         evict(tables, row, message, saves_memory=True, reason=NODE_DRAINED)
+    elif _moves_with_disk(tables, row):
+        is_running = movable and row.state is not SandboxState.QUEUED
+        if is_running and (is_overdue or row.spec.reschedules):
+            stop_to_move(tables, row, message, GRACE_MS_DEFAULT)
     elif row.spec.reschedules and row.state is SandboxState.QUEUED:
         # The sandbox has no processes that must end first.
         leave_node(tables, row, NODE_DRAINED, message)
@@ -360,7 +371,15 @@ def _move(tables: Tables, row: SandboxRow, is_overdue: bool, has_time: bool) -> 
             reason=NODE_DRAINED,
         )
     elif is_overdue and row.state is not SandboxState.DELETING and not keeps_files_in_drain(row):
+        # Since KEEPS_FILES_VERSION, only a FAILED sandbox gets here. It has no files to keep.
         remove(tables, row, GRACE_MS_DEFAULT, NODE_DRAINED, message)
+
+
+def _moves_with_disk(tables: Tables, row: SandboxRow) -> bool:
+    """Return whether a sandbox may have files that are only on the disk of its node."""
+    if tables.command_version < KEEPS_FILES_VERSION or row.state is SandboxState.FAILED:
+        return False
+    return row.spec.on_node_loss is not OnNodeLoss.RESTORE and not row.awaits_history
 
 
 def _set_node_state(

@@ -120,7 +120,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
             leader waits as long as its predecessor had promised.
         heartbeat_ms: Heartbeat interval that the node has received.
         last_seen_ms: When a leader last heard from the node, as of the last change of this row.
-        drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
+        drain_ms: If the node is draining: when its remaining sandboxes are stopped; otherwise 0.
         log_key: The public key with which it signs its logs.
         cordoned_by_operator: Whether `CordonNode` has cordoned it, and not only its node group.
         home: Tells its data directory from copies.

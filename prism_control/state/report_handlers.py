@@ -45,6 +45,7 @@ from prism_control.state.model import (
     is_recovering_from_history,
     starts_from_saved_copy,
 )
+from prism_control.state.moves import KEEPS_FILES_VERSION
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.results import Applied
 from prism_control.state.saving_handlers import (
@@ -216,6 +217,10 @@ def _has_new_reason(row: SandboxRow, report: Report) -> bool:
     return (report.reason, report.message[:_MESSAGE_LENGTH_MAX]) != (row.reason, row.message)
 
 
+def _is_stopped_by_drain(row: SandboxRow, report: Report) -> bool:
+    return row.state is SandboxState.STOPPING and row.reason == row.interrupted_by == NODE_DRAINED
+
+
 def _pause_failed(row: SandboxRow, report: Report) -> bool:
     return report.reason in PAUSE_FAILURES
 
@@ -306,6 +311,9 @@ def _record_state(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
 
 def _record_leaving(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record that a sandbox stops for a drain or a preemption, and keep that explanation."""
+    if state is SandboxState.STOPPING and tables.command_version < KEEPS_FILES_VERSION:
+        _record_state(tables, row, report, state)
+        return
     is_rescheduled = state is SandboxState.STOPPING_TO_RESCHEDULE
     reason = row.reason if is_rescheduled else report.reason or row.reason
     message = report.message or row.message
@@ -486,6 +494,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
         (_lease_expired, _ignore),
         (_state_in(*SAVING_STATES), _ignore),
         (_state_in(*RESTARTING_STATES), _record_leaving),
+        (_is_stopped_by_drain, _record_leaving),
         (_OTHERWISE, _record_state),
     ],
     _ReportKind.ENDED: [

@@ -21,7 +21,7 @@ from prism_control.state.commands import (
     StartSandbox,
     StopSandbox,
 )
-from prism_control.state.life_cycle import restart
+from prism_control.state.life_cycle import is_reclaimed, restart
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
@@ -240,8 +240,7 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
         refused = check_start(tables, row)
         if refused is not None:
             return refused
-    # On a draining node, the sandbox would be deleted as soon as it runs.
-    is_drained = tables.nodes[row.node_id].drain_ms > 0
+    is_drained = _is_drained(tables, row)
     if is_drained or not can_start_again(tables, row, kept):
         text = f"waits until its node {row.node_name!r} has room"
         if is_drained:
@@ -251,6 +250,12 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
         why = {"reason": "", "message": text, "wait_reason": NODE_DRAINED if is_drained else ""}
         return Ok(tables.update_sandbox(row, state=SandboxState.QUEUED, **why))
     return Ok(restart(tables, row))
+
+
+def _is_drained(tables: Tables, row: SandboxRow) -> bool:
+    """Return whether a start would only cancel the sandbox's move, and be stopped again."""
+    node = tables.nodes[row.node_id]
+    return node.drain_ms > 0 or is_reclaimed(tables, node)
 
 
 def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
@@ -285,7 +290,7 @@ def _check_immediate_start(
     )
     if refused is not None:
         return refused
-    is_drained = tables.nodes[row.node_id].drain_ms > 0
+    is_drained = _is_drained(tables, row)
     if not is_drained and can_start_again(tables, row, kept):
         return None
     why = "is drained" if is_drained else "has no room"

@@ -316,7 +316,7 @@ class Tables:
             self._reclaim_volumes(updated)
         if self.moves:
             for move in [each for each in self.moves.values() if each.concerns(updated)]:
-                if not is_at_rest(updated, self.nodes[move.source_id]):
+                if not is_at_rest(updated, self.nodes[move.source_id], self.command_version):
                     self.drop_move(move, is_done=False)
         return updated
 

@@ -30,7 +30,7 @@ class Cause(enum.IntEnum):
     REMOVE = enum.auto()
     #: Its node is lost, or returned without it.
     LOSE = enum.auto()
-    #: Its node is lost or draining, and its policy is RESCHEDULE.
+    #: Its node is lost, and its policy is RESCHEDULE.
     RESCHEDULE = enum.auto()
     #: The following causes are reports of its agent.
     REPORT_STARTING = enum.auto()
@@ -47,9 +47,9 @@ class Cause(enum.IntEnum):
     SAVE = enum.auto()
     #: A user has requested a resume.
     RESUME = enum.auto()
-    #: A sandbox with a higher priority takes its place. It keeps its files.
+    #: A preemption or a drain ends it. It keeps its files, and starts again.
     PREEMPT = enum.auto()
-    #: A preemption or a drain ends it, so that it is placed again without its files.
+    #: A preemption or a drain ends it, so that it is placed again without its disk.
     EVICT = enum.auto()
     #: A preemption or a drain saves its memory, and it will be resumed.
     EVICT_AND_SAVE = enum.auto()

@@ -57,13 +57,13 @@ def test_nodes_show_their_resources_and_problems(inline: Run, fake: FakePrism) -
     assert b"1/4 (25%)" in inline("node", "top").stdout
 
 
-def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_empty(
+def test_drain_names_the_sandboxes_that_it_stops_and_waits_until_the_node_is_empty(
     inline: Run, fake: FakePrism, node: node_pb2.Node, slack: int
 ) -> None:
     fake.put("web")
     fake.put("gone", pb.SANDBOX_STATE_LOST)
     node.cordoned = True
-    assert b"removing 1 sandbox (web), because" in inline("node", "drain", "agent-1").stderr
+    assert b"stopping 1 sandbox (web);" in inline("node", "drain", "agent-1").stderr
     fake.fail("DrainNode", errors.PermissionDeniedError("needs the role operator"))
     assert (
         inline("node", "drain", "agent-1", status=1).stderr

@@ -1,15 +1,17 @@
 """Volumes and stopped sandboxes move between real agents: drains, node groups, and faults."""
 
+import asyncio
 import contextlib
 import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from prism_agent.linux import loop_device
-from prism_client import AsyncSandbox
+from prism_client import AsyncSandbox, PrismError
 from tests import needs
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
 from tests.rigs.cluster import Cluster
@@ -100,6 +102,73 @@ async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_imag
         for image in ("saved:1", "snapshot://saved"):
             async with prism.create(image) as later:
                 assert (await later.exec("echo $VERSION; cat /own")).stdout.split() == ["v1", "own"]
+
+
+async def test_a_drain_deletes_no_files_and_callers_get_an_error_of_the_cluster(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "storage").mkdir()
+    flags = "--on-exit=delete", f"--network-volumes={tmp_path / 'storage'}"
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two"], agent_flags=flags
+    ) as cluster:
+        cluster.control.call("CordonNode", node="two")
+        cluster.control.call("CreateVolume", name="nfs", size_bytes=64 << 20, network_storage=True)
+        stay_stopped: dict[str, dict[str, Any]] = {
+            "plain": {},
+            "paused": {},
+            "history": {"history": "1h"},
+            "volume": {"volumes": {"data": "/data"}},
+        }
+        start_again: dict[str, dict[str, Any]] = {
+            "rescheduled": {"on_node_loss": "reschedule"},
+            "rescheduled-history": {"on_node_loss": "reschedule", "history": "1h"},
+            "network-volume": {"volumes": {"nfs": "/data"}},
+        }
+        sandboxes = {}
+        processes = {}
+        for name, options in (stay_stopped | start_again).items():
+            sandbox = sandboxes[name] = await cluster.prism.create(name=name, **options)
+            write = f"mkdir -p /data; echo {name} | tee /own > /data/f"
+            await sandbox.exec(write, user="root", check=True)
+            processes[name] = await sandbox.start_exec("echo; sleep 600")
+            await anext(aiter(processes[name].lines()))
+        await sandboxes["paused"].pause()
+
+        async def assert_interrupted(name: str) -> None:
+            with pytest.raises(PrismError) as failed:
+                await processes[name].wait()
+            assert failed.value.origin == "cluster", name
+            assert failed.value.cause == "NODE_DRAINED", name
+            assert failed.value.retry == ("repeat" if name in start_again else "recreate"), name
+
+        async def assert_files(name: str, node: str) -> None:
+            assert (await sandboxes[name].exec("cat /own /data/f")).stdout.split() == [name] * 2
+            assert (await sandboxes[name].info()).node == node
+
+        # At first there is nowhere to go, and the operator cancels the drain.
+        waiting = asyncio.gather(*map(assert_interrupted, ("plain", "rescheduled")))
+        said = await asyncio.to_thread(cluster.run, "node drain one --wait", status=1)
+        assert "sandbox plain: no other node takes sandboxes now" in said
+        await waiting
+        for name in stay_stopped:
+            await assert_interrupted(name)
+        cluster.control.call("UncordonNode", node="one")
+        await sandboxes["plain"].restart()
+        for name in ("plain", *start_again):
+            await assert_files(name, "one")
+
+        cluster.control.call("UncordonNode", node="two")
+        await asyncio.to_thread(cluster.run, "node drain one --wait")
+        await cluster.agents["one"].kill()
+        for name in stay_stopped:
+            with pytest.raises(PrismError) as failed:
+                await sandboxes[name].exec("true")
+            assert failed.value.origin == "cluster"
+            await assert_interrupted(name)
+            await sandboxes[name].restart()
+        for name in sandboxes:
+            await assert_files(name, "two")
 
 
 async def test_a_group_returns_to_zero_and_its_volume_and_stopped_sandbox_are_kept(

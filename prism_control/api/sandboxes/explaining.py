@@ -64,7 +64,7 @@ def _explain_cause(row: SandboxRow) -> Iterator[str]:
                 "ended with this reason, try again in a new sandbox."
             )
         if row.interrupted_by:
-            yield f"It had to leave a node and start again. The cause was {row.interrupted_by}."
+            yield f"It had to leave a node. The cause was {row.interrupted_by}."
         if row.preemption:
             yield _sentence(row.preemption)
         return

@@ -99,7 +99,7 @@ def test_updates_are_checked_against_the_node_and_reach_its_agent(node: ControlN
     assert node.reason("StatFile", sandbox=key, path="/") == "SANDBOX_GONE"
 
 
-def test_drain_empties_a_node(node: ControlNode) -> None:
+def test_drain_stops_the_sandboxes_of_a_node(node: ControlNode) -> None:
     moving = [f"moves-{i}" for i in range(10)]
     create(node, moving, on_node_loss=pb.ON_NODE_LOSS_RESCHEDULE)
     create(node, [""] * 10, on_node_loss=pb.ON_NODE_LOSS_LOST)
@@ -112,10 +112,13 @@ def test_drain_empties_a_node(node: ControlNode) -> None:
     watch.cancel()
     wait_for("the node to be empty", lambda: node.call("GetNode", node="fake1").sandboxes == 0)
 
-    def places() -> set[tuple[str, int]]:
-        return {(row.node_name, row.state) for row in node.list_all() if row.name in moving}
+    def states() -> set[int]:
+        return {row.state for row in node.list_all() if row.name in moving}
 
-    wait_for("the sandboxes to move", lambda: places() == {("fake2", pb.SANDBOX_STATE_READY)})
+    # These agents cannot move disks, so the sandboxes wait with their files.
+    assert "does not run as root" in node.call("GetNode", node="fake1").staying[0]
+    assert pb.SANDBOX_STATE_QUEUED in states()
     drained = node.call("UncordonNode", node="fake1")
+    wait_for("the sandboxes to start again", lambda: states() == {pb.SANDBOX_STATE_READY})
     assert not drained.cordoned
     assert not drained.HasField("drain_time")

@@ -174,9 +174,8 @@ function Nodes({ nodes }: { nodes: Node[] }) {
           }}
         >
           <p>
-            The node gets no new sandboxes. Sandboxes that can be paused to disk or restored move with their files.
-            Those that may only be rescheduled start again elsewhere, without their files. The others are deleted
-            after this time, with their files, unless they are stopped.
+            The node gets no new sandboxes. All sandboxes move to other nodes with their files. Those that can be
+            paused to disk, restored or rescheduled start again there. The others are stopped after this time.
           </p>
           <OnlyCopies node={draining} />
           <Field label="Minutes">
@@ -264,7 +263,7 @@ function Drain({ node, until: end }: { node: Node; until: string }) {
   return (
     <div class="drain">
       <Meter label="Drain" used={highest.current - remaining} total={highest.current} text={`${plural(remaining, "sandbox")} left`} />
-      <p class="note">{isOver ? "The remaining sandboxes are being deleted." : `Sandboxes that still run are deleted ${until(end)}.`}</p>
+      <p class="note">{isOver ? "The remaining sandboxes are being stopped." : `Sandboxes that still run are stopped ${until(end)}.`}</p>
     </div>
   );
 }

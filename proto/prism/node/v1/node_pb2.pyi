@@ -407,7 +407,7 @@ class Node(_message.Message):
 
     @_builtins.property
     def drain_time(self) -> _timestamp_pb2.Timestamp:
-        """While the node is being drained: when the remaining sandboxes are deleted."""
+        """While the node is being drained: when the remaining sandboxes are stopped."""
 
     @_builtins.property
     def egress(self) -> Global___EgressStatus:
@@ -947,9 +947,9 @@ Global___UncordonNodeRequest: _TypeAlias = UncordonNodeRequest  # noqa: Y015
 class DrainNodeRequest(_message.Message):
     """Request for DrainNode.
 
-    Sandboxes with `on_node_loss` RESCHEDULE are created again on other nodes at once, without their
-    files, in a new epoch. All other sandboxes can run until the deadline, and are then deleted
-    with the reason NODE_DRAINED. Those that are stopped by then are kept.
+    All sandboxes move to other nodes with their files. Those with `on_node_loss` RESCHEDULE or
+    RESTORE start again there. All others can run until the deadline, and are then STOPPED with the
+    reason NODE_DRAINED.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -960,7 +960,7 @@ class DrainNodeRequest(_message.Message):
     """Id or exact name of the node."""
     @_builtins.property
     def deadline(self) -> _duration_pb2.Duration:
-        """Time from now until the remaining sandboxes are deleted. Default: 0, which deletes them at
+        """Time from now until the remaining sandboxes are stopped. Default: 0, which stops them at
         once. Maximum: 7 days.
         """
 

@@ -124,7 +124,7 @@ class NodeServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+        """Cordons a node, and moves its sandboxes away. Returns immediately; the drain is complete
         when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
         other nodes with their files; `staying` lists those that cannot move.
         """

@@ -55,7 +55,7 @@ class NodeServiceStub:
     UncordonNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.UncordonNodeRequest, _node_pb2.Node]
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]
-    """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+    """Cordons a node, and moves its sandboxes away. Returns immediately; the drain is complete
     when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
     other nodes with their files; `staying` lists those that cannot move.
     """
@@ -91,7 +91,7 @@ class NodeServiceAsyncStub(NodeServiceStub):
     UncordonNode: _aio.UnaryUnaryMultiCallable[_node_pb2.UncordonNodeRequest, _node_pb2.Node]  # type: ignore[assignment]
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]  # type: ignore[assignment]
-    """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+    """Cordons a node, and moves its sandboxes away. Returns immediately; the drain is complete
     when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
     other nodes with their files; `staying` lists those that cannot move.
     """
@@ -172,7 +172,7 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.DrainNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.Node, _abc.Awaitable[_node_pb2.Node]]:
-        """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+        """Cordons a node, and moves its sandboxes away. Returns immediately; the drain is complete
         when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
         other nodes with their files; `staying` lists those that cannot move.
         """

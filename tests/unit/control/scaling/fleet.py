@@ -48,7 +48,7 @@ class Fleet(Leader):
         self.run(replace(plan, waiting=sum(count for _, count in waiting)))
         return Counter((each.group, each.state) for each in plan.changes)
 
-    def boot(self) -> None:
+    def boot(self, **changes) -> None:
         """Let the agents of all machines that are starting register, and those that stop go."""
         gone = []
         for row in self.driver.machine.instances():
@@ -57,7 +57,8 @@ class Fleet(Leader):
                 gone.append(row.name)
             elif self.driver.machine.node(row.name) is None:
                 capacity = LARGE if group.name == "large" else SMALL
-                self.run(register(f"id-{row.name}", name=row.name, capacity=capacity))
+                node_id = f"id-{row.name}"
+                self.run(register(node_id, name=row.name, capacity=capacity, **changes))
         if gone:
             self.run(ChangeInstances(gone=tuple(gone)))
 

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from prism_control.api.sandboxes.explaining import explain
 from prism_control.scaling.policy import Scaler
 from prism_control.scheduler.drains import DrainPlanner
+from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.views import shape_of
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.moves import BeginMove, FinishMove
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -333,31 +335,38 @@ def test_a_provider_that_fails_does_not_delay_the_sandboxes_of_others():
     assert fleet.plan(1000) == {}
 
 
-def test_a_machine_that_will_be_taken_away_is_replaced_and_left_in_time():
-    fleet = Fleet(group())
-    fleet.run(create("moves", on_node_loss=OnNodeLoss.RESCHEDULE), create("stays"))
+@pytest.mark.parametrize("way", ["notice", "drain"])
+def test_a_machine_starts_for_sandboxes_that_have_stopped_and_wait_for_their_move(way):
+    fleet = Fleet(group(runtimes=WITH_VOLUMES))
+    fleet.run(c.RaiseVersion(c.VERSION), create("s", on_node_loss=OnNodeLoss.RESCHEDULE))
     fleet.plan()
-    fleet.boot()
-    assert len(fleet.placed()) == 2
-    fleet.report(ObservedState.READY, "moves")
-    fleet.report(ObservedState.READY, "stays")
+    fleet.boot(runtimes=WITH_VOLUMES)
+    assert "s" in fleet.placed()
+    fleet.report(ObservedState.READY, "s")
+    machine = fleet.driver.machine
+    (old,) = machine.instances()
+    notice = ChangeInstances((InstanceChange(old.name, "cpu", ENDING),))
+    fleet.run(notice if way == "notice" else c.DrainNode(old.name))
+    fleet.run(DrainPlanner().due(machine, machine.now_ms))
+    fleet.report(ObservedState.STOPPED, "s")
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+    assert fleet.plan(10_000) == {}
+    fleet.boot(runtimes=WITH_VOLUMES)
+    assert fleet.plan(1000) == {}
+    (move,) = MovePlanner().plan(machine, 0, (), (), lambda: "m1")
+    fleet.run(BeginMove(move), FinishMove("m1"))
+    fleet.step(MINUTE)
+    assert fleet.driver.sandbox("s").state is SandboxState.STARTING
+    assert fleet.driver.sandbox("s").node_name != old.name
+
+
+def test_a_machine_that_will_be_taken_away_is_replaced():
+    fleet = Fleet(group())
+    fleet.grow_for("s")
     (old,) = fleet.driver.machine.instances()
     fleet.run(ChangeInstances((InstanceChange(old.name, "cpu", ENDING),)))
     assert fleet.plan(1000) == {("cpu", WANTED): 1}
     assert fleet.plan(10_000) == {}
-    fleet.boot()
-    drains = DrainPlanner()
-    machine = fleet.driver.machine
-    assert drains.due(machine, machine.now_ms) is None, "the new one needs time to start"
-    fleet.step(MINUTE)
-    fleet.driver.run(after_ms=MINUTE)
-    command = drains.due(machine, machine.now_ms)
-    assert command is not None
-    assert command.sandbox_ids == ("moves",)
-    fleet.run(command)
-    fleet.report(ObservedState.DELETED, "moves")
-    assert "moves" in fleet.placed(1000)
-    assert fleet.driver.sandbox("stays").node_id == f"id-{old.name}"
 
 
 def test_all_groups_together_stay_below_the_limit_for_the_cost():
@@ -475,7 +484,7 @@ def test_a_node_leaves_only_if_another_one_can_run_the_sandboxes_that_would_move
     fleet.run(create("s", node_selector=labels, on_node_loss=OnNodeLoss.RESCHEDULE))
     fleet.plan()
     (row,) = fleet.driver.machine.instances()
-    fleet.run(register("own", name=row.name, capacity=SMALL, labels=labels))
+    fleet.run(register("own", name=row.name, capacity=SMALL, labels=labels, runtimes=WITH_VOLUMES))
     assert "s" in fleet.placed()
     fleet.run(register("other", capacity=LARGE, labels=labels if has_label else ()))
     fleet.plan(1000)

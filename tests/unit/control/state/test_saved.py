@@ -481,7 +481,7 @@ def test_nothing_is_saved_for_a_drain_of_a_node_that_cannot_move_it() -> None:
     driver = Driver()
     driver.create_in_state(S.STARTING, on_node_loss=OnNodeLoss.RESCHEDULE)
     tell(driver, O.READY)
-    driver.run(c.DrainNode("n1", 60_000))
+    driver.run(c.RaiseVersion(c.VERSION), c.DrainNode("n1", 60_000))
     drain(driver)
     assert driver.sandbox().desired is DesiredState.STOPPED
 
@@ -530,10 +530,10 @@ def test_a_node_cannot_make_the_reports_of_the_next_node_invalid() -> None:
 
 
 def test_a_sandbox_that_is_restored_leaves_a_spot_machine_at_its_notice() -> None:
-    """One that begins anew has nothing to save, and stays until the next node has started."""
+    """Disks cannot leave this node, so a stop would not save the files of the other sandbox."""
     runtimes = (RuntimeRow("namespaces", True, capabilities=(Capability.STEP_FILES.value,)),)
     driver = Driver()
-    driver.run(register("n1", runtimes=runtimes))
+    driver.run(c.RaiseVersion(c.VERSION), register("n1", runtimes=runtimes))
     driver.create_in_state(S.READY, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000)
     driver.create_in_state(S.READY, "s2", on_node_loss=OnNodeLoss.RESCHEDULE)
     driver.run(PutNodeGroup(NodeGroupRow("cpu", "local", nodes_max=5), True))

@@ -136,7 +136,7 @@ def draining_node() -> Driver:
 MOVE = c.MoveSandboxes("n1", ("s1", "s2", "nobody"))
 
 
-def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
+def test_a_drain_in_a_log_before_version_3_still_reschedules_and_deletes():
     driver = draining_node()
     driver.run(MOVE)
     moving = driver.sandbox("s1")
