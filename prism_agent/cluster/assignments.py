@@ -80,6 +80,7 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
         mounted=tuple(message.mounted),
         stream=_to_stream(message.stream) if message.HasField("stream") else None,
         departure=_DEPARTURES.get(message.departure),
+        is_evicted=message.is_evicted,
     )
 
 

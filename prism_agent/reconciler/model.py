@@ -134,6 +134,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     mounted: tuple[str, ...] = ()
     stream: Stream | None = None
     departure: Departure | None = None
+    is_evicted: bool = False
 
     @property
     def is_recovering(self) -> bool:

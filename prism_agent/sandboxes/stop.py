@@ -218,7 +218,9 @@ class StopHandler:
         if graceful:
             await self._pause_handler.thaw(handle, running)
             sandbox = self._state.reconciler.sandboxes.get(handle.record.sandbox_id)
-            handle.execs.begin_stop(sandbox.message if sandbox is not None else "")
+            message = sandbox.message if sandbox is not None else ""
+            is_evicted = sandbox is not None and sandbox.wanted.is_evicted
+            handle.execs.begin_stop(message, is_evicted=is_evicted)
             if lists_losses:
                 await self._wait(grace, [update_losses(handle, self._state.runtimes)], _LIST_SHARE)
             main = handle.execs.signal_main()

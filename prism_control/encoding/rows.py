@@ -14,6 +14,8 @@ from prism_contract.image_names import SHARED, SNAPSHOT, add_owner, split_owner,
 from prism_control.scheduler.assignments import needs_spec
 from prism_control.state.model import (
     NO_SUITABLE_NODE,
+    NODE_DRAINED,
+    PREEMPTED,
     DesiredState,
     SandboxRow,
     image_to_start_from,
@@ -274,6 +276,8 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
         proto.grace_period.FromMilliseconds(1)
     if row.saved is not None:
         proto.resumes = True
+    if row.reason in (NODE_DRAINED, PREEMPTED):
+        proto.is_evicted = True
     if row.desired is DesiredState.STOPPED and is_recovering_from_history(row):
         has_time = lets_calls_finish(row)
         proto.departure = agent_pb2.DEPARTURE_WHEN_IDLE if has_time else agent_pb2.DEPARTURE_NOW

@@ -81,7 +81,7 @@ async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
         def move() -> None:
             run("exec web touch /dev/shm/lost")
             node = cluster.control.call("GetSandbox", sandbox="web").node_name
-            assert "removing" not in run(f"node drain {node} --wait")
+            assert "stopping" not in run(f"node drain {node} --wait")
             run(f"node uncordon {node}")
 
         def check(said: str) -> None:

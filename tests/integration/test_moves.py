@@ -131,7 +131,8 @@ async def test_a_drain_deletes_no_files_and_callers_get_an_error_of_the_cluster(
             sandbox = sandboxes[name] = await cluster.prism.create(name=name, **options)
             write = f"mkdir -p /data; echo {name} | tee /own > /data/f"
             await sandbox.exec(write, user="root", check=True)
-            processes[name] = await sandbox.start_exec("echo; sleep 600")
+            # The status 0 of an interrupted command must not look like a result.
+            processes[name] = await sandbox.start_exec("trap 'exit 0' TERM; echo; sleep 600 & wait")
             await anext(aiter(processes[name].lines()))
         await sandboxes["paused"].pause()
 

@@ -111,7 +111,8 @@ def test_one_command_removes_a_control_node_and_its_agent(tmp_path: Path, access
         assert len(listed(node1, "control-node")) == 3
 
         # The hardest case: the leader, with the token of its own machine, which is revoked.
-        node1.run("prismctl node drain node3 --wait")
+        assert "sandbox web" in node1.attempt("prismctl node drain node3 --wait", 1).stderr
+        node1.run("prismctl sandbox rm web")
         wait_for("node3 leads", lambda: takes_lead(node3))
         node3.run("prismctl control-node rm node3")
         node3.wait_for_log("was removed from this cluster")

@@ -76,7 +76,7 @@ async def test_a_finished_history_outlives_one_node_after_the_other_and_then_lea
         wait_for("the store is empty", lambda: not (store and store.folders()))
 
 
-async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
+async def test_a_history_goes_on_after_a_move_of_a_stopped_and_of_a_running_sandbox(
     tmp_path: Path,
 ) -> None:
     async with HistoryLab(tmp_path, None, 15) as lab:
@@ -89,12 +89,11 @@ async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
         await sandbox.restart()
         assert (await sandbox.exec("echo 2 >> a")).step == 4
         lab.run(f"node drain {lab.other(first)} --wait")
-        wait_for("it runs", lambda: lab.row(sandbox).HasField("ready_time"))
         assert (await sandbox.exec("echo 3 >> a")).step == 7
         steps = await sandbox.history()
         assert [it.number for it in steps] == [*range(8)]
         files = [await steps[it].snapshot.files.read("a") for it in (1, 4, 7)]
-        assert files == ["1\n", "1\n2\n", "3\n"]
+        assert files == ["1\n", "1\n2\n", "1\n2\n3\n"]
 
 
 async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, slack: int) -> None:

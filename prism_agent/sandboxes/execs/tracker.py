@@ -84,6 +84,8 @@ class ExecTracker(ExecControl):
         self.stop_reason = ""
         #: The wall clock time at which the current stop began.
         self._stop_s = math.inf
+        #: The cluster has caused the current stop.
+        self._is_evicted = False
         #: The execs that were running when the sandbox began to end; None while it runs.
         self._ended_execs: list[Exec] | None = None
         #: Whether ended execs may have left processes.
@@ -277,12 +279,14 @@ class ExecTracker(ExecControl):
             self._cancel_timers(exec_)
             self._cpu.forget(exec_)
 
-    def begin_stop(self, reason: str) -> None:
+    def begin_stop(self, reason: str, *, is_evicted: bool = False) -> None:
         """Record that the sandbox is being stopped, and that this ends its execs.
 
         Args:
             reason: An explanation for users; empty means that the stop was requested.
+            is_evicted: A drain or a preemption has caused the stop.
         """
+        self._is_evicted = is_evicted
         self.stop_reason = reason or "it was stopped or deleted"
         self._ended_execs = self.last_running()
         self._stop_s = time.time()
@@ -446,10 +450,10 @@ class ExecTracker(ExecControl):
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
         record.data_unavailable = bool(self._failed_read(record.start_time_s))
         record.held_up |= self._is_without_clients and exec_.needs_client()
-        # A program that handles the stop signal and exits normally does not count as interrupted.
-        record.interrupted = (
-            header.exit_s >= self._stop_s and header.exit_code >= _SIGNAL_EXIT_CODE_MIN
-        )
+        # A program that handles the signal of a requested stop and exits normally does not count as
+        # interrupted. After an eviction, its status would pass for the result of its work.
+        is_cut_off = self._is_evicted or header.exit_code >= _SIGNAL_EXIT_CODE_MIN
+        record.interrupted = header.exit_s >= self._stop_s and is_cut_off
         if not record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
             self.activity.record_use(header.exit_s)
             if header.has_orphans and self._ended_execs is None:

@@ -30,11 +30,11 @@ async def test_a_recording_survives_a_drain_and_then_the_loss_of_all_nodes(tmp_p
 
                 await until_result(lambda: world.prism.recordings.get("suite"), is_stored)
 
-            # The drain ends a sandbox whose answer is not saved yet.
+            # The drain stops a sandbox whose answer is not saved yet, and which cannot move.
             for name in ("one", "two"):
                 await world.add_node(name)
             assert await curl(await world.create("record:suite"), FIRST) == "1"
-            await world.prismctl("node", "drain", "one", "--wait")
+            await world.prismctl("node", "drain", "one", "--wait", status=1)
             await replace("one", "three")
 
             async with await world.create("record:suite", "three") as sandbox:

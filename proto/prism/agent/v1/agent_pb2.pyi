@@ -708,6 +708,7 @@ class Assignment(_message.Message):
     MOUNTED_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
+    IS_EVICTED_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     placed_epoch: _builtins.int
@@ -735,6 +736,10 @@ class Assignment(_message.Message):
     """The number of the first step of this placement."""
     departure: Global___Departure.ValueType
     """Set if a restorable sandbox must stop in order to go on on another node."""
+    is_evicted: _builtins.bool
+    """Whether a drain or a preemption ends the sandbox. Then each command that still runs counts as
+    interrupted, even if it handles SIGTERM and exits normally.
+    """
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
         """Properties and limits of the sandbox. Set only if `desired` is RUNNING or PAUSED, or with
@@ -789,10 +794,11 @@ class Assignment(_message.Message):
         mounted: _abc.Iterable[_builtins.str] | None = ...,
         stream: Global___Stream | None = ...,
         departure: Global___Departure.ValueType = ...,
+        is_evicted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "recovery", b"recovery", "restore", b"restore", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "desired", b"desired", "epoch", b"epoch", "expire_time", b"expire_time", "grace_period", b"grace_period", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "placed_epoch", b"placed_epoch", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "desired", b"desired", "epoch", b"epoch", "expire_time", b"expire_time", "grace_period", b"grace_period", "is_evicted", b"is_evicted", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "placed_epoch", b"placed_epoch", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
