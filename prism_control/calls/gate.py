@@ -45,6 +45,8 @@ from prism_control.calls.waiter import (
 )
 from prism_control.state.commands import ResumeSandbox
 from prism_control.state.model import (
+    NODE_DRAINED,
+    PREEMPTED,
     RESTARTING_STATES,
     STOPPING_STATES,
     SandboxRow,
@@ -362,6 +364,8 @@ class Gate:
         def is_known(row: SandboxRow | None) -> bool:
             if row is None:
                 return True
+            if row.state is SandboxState.QUEUED and row.reason in (NODE_DRAINED, PREEMPTED):
+                return True  # its node has reported the end already
             if row.state in STARTING and row.epoch == before.epoch and row.transition is None:
                 # A sandbox takes calls before its start is reported, so both reports can be late.
                 return error.reason != SandboxGoneError.reason and not is_restorable(row)

@@ -33,9 +33,11 @@ async def test_a_recording_survives_a_drain_and_then_the_loss_of_all_nodes(tmp_p
             # The drain stops a sandbox whose answer is not saved yet, and which cannot move.
             for name in ("one", "two"):
                 await world.add_node(name)
-            assert await curl(await world.create("record:suite"), FIRST) == "1"
+            drained = await world.create("record:suite")
+            assert await curl(drained, FIRST) == "1"
             await world.prismctl("node", "drain", "one", "--wait", status=1)
             await replace("one", "three")
+            await drained.delete()
 
             async with await world.create("record:suite", "three") as sandbox:
                 assert await curl(sandbox, FIRST, SECOND) == "11"
