@@ -7,7 +7,7 @@ from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
 
-#: The machine's directories in the image `host`. Root of a sandbox can read every file there.
+#: The machine's directories in the image `host`. Sandboxes can read the public files there.
 SYSTEM_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
 #: The variables that an agent may inherit: they describe the machine and the Python installation,
 #: or configure tracing.

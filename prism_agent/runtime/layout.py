@@ -9,13 +9,15 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from prism_agent.data.images.host import empty_directory
 from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.errors import StartError
 from prism_agent.linux.mounts import create_mount
-from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
 from prism_agent.runtime.base import MOUNT_POINTS
 from prism_contract.limits import SECRET_BYTES_MAX, SECRETS_PER_SANDBOX_MAX
 from prism_contract.names import SECRETS_DIRECTORY
+from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
 #: The directory that the supervisor shares with the agent, and the supervisor program, as seen
 #: inside the sandbox. The supervisor unmounts both. They are below /dev, which is a file system of
@@ -58,6 +60,17 @@ def tree_settings(image: Image, base: Path, add: Callable[[int], int]) -> Iterat
         yield f"layer={layer}" if isinstance(layer, Path) else f"layer-mount={add(layer.mount())}"
     for name, path in image.directories.items():
         yield from (f"tree={name}", f"layer={path}")
+        yield from public_settings(image, name)
+
+
+def public_settings(image: Image, name: str) -> Iterator[str]:
+    """Yield the setting that hides the private files in one of `Image.directories`.
+
+    An agent without root needs none, because the node's root has no id in its sandboxes.
+    """
+    if name in SYSTEM_DIRECTORIES and has_root():
+        is_on_root = image.directories[name].stat().st_dev == Path("/").stat().st_dev
+        yield f"public={'' if is_on_root else empty_directory(image)}"
 
 
 def image_settings(

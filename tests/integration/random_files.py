@@ -80,6 +80,13 @@ def operations(choice: random.Random) -> dict[str, Callable[[], object]]:
             opened.write(data[: before.st_size])
         os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
+    def link() -> None:
+        # A file of the node in /usr and a new link to it show different inode numbers.
+        if file.startswith(b"/usr/") and os.stat(file).st_nlink == 1:
+            shutil.copy2(file, b"/usr/own")
+            os.rename(b"/usr/own", file)
+        os.link(file, new)
+
     def replace_directory() -> None:
         shutil.rmtree(inner)
         os.mkdir(inner)
@@ -95,7 +102,7 @@ def operations(choice: random.Random) -> dict[str, Callable[[], object]]:
     return {
         **dict.fromkeys(("create", "create 2"), lambda: write(new, os.O_CREAT | os.O_EXCL)),
         **dict.fromkeys(("mkdir", "mkdir 2"), lambda: os.mkdir(new)),
-        **dict.fromkeys(("link", "link 2"), lambda: os.link(file, new)),
+        **dict.fromkeys(("link", "link 2"), link),
         "write": lambda: write(file, 0, number),
         "write with the old size and time": write_unseen,
         "truncate": lambda: os.truncate(file, number),

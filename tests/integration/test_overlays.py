@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import tarfile
+import tempfile
 from functools import partial
 from pathlib import Path
 
@@ -32,6 +33,13 @@ _FEATURES_OFFSET = 1024 + 0x60
 _NEEDS_RECOVERY = 4
 #: For agents: all reading happens in workers.
 _WORKERS = "from prism_agent.data.workers import allowance; allowance.SMALL_BYTES = 0"
+#: For agents: until a file exists, they mount the system directories as release 0.1.0 does.
+_DIRECT_MOUNTS = """
+import os
+from prism_agent.runtime import layout
+public = layout.public_settings
+layout.public_settings = lambda *args: public(*args) if os.path.exists({until!r}) else ()
+"""
 
 
 def _linked_image(path: Path) -> str:
@@ -44,6 +52,14 @@ def _linked_image(path: Path) -> str:
     upper = layer([directory("data"), file("data/hidden", "other\n")])
     layout = busybox_image(path, layers=[layer(members), upper])
     return shutil.make_archive(str(layout), "tar", layout)
+
+
+def _add_private_files(top: Path) -> None:
+    top.chmod(0o755)
+    (top / "closed").mkdir(0o700)
+    for name, mode in {"public": 0o644, "private": 0o600, "closed/file": 0o644}.items():
+        (top / name).write_text(name)
+        (top / name).chmod(mode)
 
 
 def _hidden_write(path: object) -> str:
@@ -91,15 +107,56 @@ async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
         assert await run(sandbox, _DESCRIBE) == files
 
 
-async def test_a_write_through_a_hard_link_of_the_node_is_in_the_diff(prism: AsyncPrism) -> None:
+@needs.root
+async def test_a_disk_with_an_index_for_a_system_directory_keeps_its_changes(
+    tmp_path: Path,
+) -> None:
     needs.Need(
         "a perl with a hard link", lambda: _PERL_LINKS, "use Debian 12", is_optional=True
     ).check()
-    first = await prism.create()
-    await run(first, "touch /usr/a; ln /usr/a /usr/b")
-    sandbox = await prism.create(snapshot=await first.snapshot())
-    await run(sandbox, _hidden_write(_PERL_LINKS[0]))
-    assert (await sandbox.diff()).changed == ["/usr/bin/perl"]
+    prelude = _DIRECT_MOUNTS.format(until=str(upgraded := tmp_path / "upgraded"))
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
+        first = await cluster.prism.create()
+        await run(first, "touch /usr/a; ln /usr/a /usr/b")
+        sandbox = await cluster.prism.create(snapshot=await first.snapshot())
+        await run(sandbox, _hidden_write(_PERL_LINKS[0]))
+        await sandbox.stop()
+        upgraded.touch()
+        await sandbox.start()
+        assert await run(sandbox, "cat /usr/bin/perl") == "new\n"
+        assert (await sandbox.diff()).changed == ["/usr/bin/perl"]
+
+
+@needs.root
+async def test_hard_links_in_a_system_directory_stay_linked_in_copies(prism: AsyncPrism) -> None:
+    sandbox = await prism.create(history="1h")
+    await run(sandbox, "cd /usr; mkdir -p d/e; echo 0 > d/e/a; ln d/e/a bin/b; echo kept > d/c")
+    await run(sandbox, "mv /usr/d /usr/lib/moved")
+    read = "cd /usr/lib/moved; stat -c %h e/a; cat e/a c"
+    for number in "12":
+        (sandbox,) = await sandbox.fork(1)
+        assert await run(sandbox, f"echo {number} > /usr/bin/b; {read}") == f"2\n{number}\nkept\n"
+    await sandbox.restore((await sandbox.history())[-1].number)
+    assert await run(sandbox, f"echo 3 > /usr/bin/b; {read}") == "2\n3\nkept\n"
+
+
+@needs.root
+async def test_a_snapshot_shows_no_private_file_of_the_node(prism: AsyncPrism) -> None:
+    with tempfile.TemporaryDirectory(prefix="prism-test-", dir="/usr/local") as top:
+        _add_private_files(Path(top))
+        sandbox = await prism.create()
+        await run(sandbox, f"echo own > {top}/own; chmod 600 {top}/own")
+        files = (await sandbox.snapshot()).files
+        assert await files.read(f"{top}/public") == "public"
+        assert await files.read(f"{top}/own") == "own\n"
+        assert "root:" in await files.read("/etc/shadow")
+        for call, name in (
+            (files.read, "private"),
+            (files.read, "closed/file"),
+            (files.list, "closed"),
+        ):
+            with pytest.raises(PrismError, match="ermission denied"):
+                await call(f"{top}/{name}")
 
 
 async def test_restores_and_forks_cannot_pile_up_files_beyond_the_disk_limit(

@@ -129,6 +129,12 @@ def load_host_image(cache: Path) -> Image:
     return Image(HOST_IMAGE, "", (root,), config, directories)
 
 
+def empty_directory(image: Image) -> Path:
+    """Return an empty directory on the file system with the generated files of the image `host`."""
+    (root,) = (it for it in image.layers if isinstance(it, Path))
+    return root / "mnt"
+
+
 def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str, Path]:
     """Copy the system directories of a container, once for each set of installed packages.
 

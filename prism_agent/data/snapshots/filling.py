@@ -104,24 +104,38 @@ def kernel_fills_holes() -> bool:
     return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _COPIES_HOLES_SINCE
 
 
+def has_system_links(path: bytes, directory: Directory) -> bool:
+    """Return whether a directory has hard links, and is in a system directory of the image `host`.
+
+    Overlays have no index there, so a write to a file of a layer would separate it from its links.
+    """
+    return path.startswith(UPPERS[1:]) and bool(directory.links)
+
+
 def files_needed_on_disk(tree: Tree) -> Tree:
     """Return the part of a tree that must be on the disk even if the tree's layers are mounted."""
-    sparse = set[bytes]()
-    for path in (it for it in tree if tree[it].hole_bytes) if kernel_fills_holes() else ():
-        while not (is_root(path) or path in sparse):
-            sparse.add(path)
-            path = path.rpartition(b"/")[0]
+    fills_holes = kernel_fills_holes()
+    needed = set[bytes]()
+    for top, directory in tree.items():
+        if (fills_holes and directory.hole_bytes) or has_system_links(top, directory):
+            path = top
+            while not (is_root(path) or path in needed):
+                needed.add(path)
+                path = path.rpartition(b"/")[0]
     part = dict[bytes, Directory]()
     for path, directory in tree.items():
         if path.startswith(MOUNTS):
             part[path] = directory
-        elif is_root(path) or path in sparse:
-            files = directory.files.items() if kernel_fills_holes() else ()
+        elif is_root(path) or path in needed:
+            has_links = has_system_links(path, directory)
+            files = {
+                name: it
+                for name, it in directory.files.items()
+                if (fills_holes and it.hole_bytes) or (has_links and it.link)
+            }
             # Set no origin, so that overlayfs merges the directory with the same path in the
             # layers.
-            part[path] = Directory(
-                directory.properties, None, {name: it for name, it in files if it.hole_bytes}
-            )
+            part[path] = Directory(directory.properties, None, files)
     return part
 
 

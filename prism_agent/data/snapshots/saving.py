@@ -19,6 +19,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
+from prism_agent.data.snapshots.filling import has_system_links
 from prism_agent.data.snapshots.guest_disk import measure_disk, open_in_guest
 from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.inodes import Fingerprint
@@ -557,6 +558,7 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
     has_own_root = any(
         (it.mode & 0o7777, it.uid, it.gid, it.attributes) != (0o755, 0, 0, ()) for it in roots
     )
+    has_links = any(has_system_links(*each) for each in top.tree.items())
     return Saved(
         layers=tuple((level.blob, sum(level.chunks.values())) for level in levels),
         data_bytes=sum(chunks.values()),
@@ -564,7 +566,7 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
             chunks[name] for name in added if not any(name in each.chunks for each in earlier)
         ),
         added_to=tuple(each.blob for each in earlier),
-        needs_disk=has_own_root or MOUNTS in top.tree,
+        needs_disk=has_own_root or has_links or MOUNTS in top.tree,
         hole_bytes=min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
         file_bytes=file_bytes_of(top.tree),
         has_digests=any(each.has_digests for each in top.tree.values()),

@@ -46,6 +46,11 @@ class ImageFiles:
     def __init__(self) -> None:
         self._mounts: dict[Layer, int] = {}
         self._uid_offset = owner_in_sandboxes(0)
+        self._public = set[Layer]()
+
+    def show_only_public(self, layer: Path) -> None:
+        """Refuse to read in a layer what its modes deny to other users, as in a sandbox."""
+        self._public.add(layer)
 
     def close(self) -> None:
         """Unmount the layers."""
@@ -118,7 +123,8 @@ class ImageFiles:
             stack.callback(os.close, opened := self._open(layer, path, flags))
             status = os.fstat(opened)
             is_foreign = not 0 <= status.st_uid - self._uid_offset < _IDS
-            if is_foreign and isinstance(layer, Path) and not status.st_mode & permission:
+            is_other = layer in self._public or (is_foreign and isinstance(layer, Path))
+            if is_other and not status.st_mode & permission:
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES))
             stack.pop_all()
         return opened

@@ -31,6 +31,7 @@ from prism_agent.data.snapshots.tree import (
 from prism_agent.data.views.image import ImageFiles, Place
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
 #: Programs cannot open longer paths. This also limits how deep a walk goes.
 PATH_BYTES_MAX: Final = 4095
@@ -135,6 +136,8 @@ class View:
             (path := os.fsencode(name.strip("/"))): self._overlay(path, key, Place(b"", (layer,)))
             for key, (name, layer) in zip(UPPERS[1:], image.directories.items(), strict=False)
         }
+        for name in image.directories.keys() & SYSTEM_DIRECTORIES:
+            files.show_only_public(image.directories[name])
         #: The paths at which other directories are mounted.
         self.covered = frozenset({*self._overlays, *layout.mounts})
 

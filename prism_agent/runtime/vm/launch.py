@@ -19,6 +19,7 @@ from prism_agent.network.policy import PROXY_ADDRESS
 from prism_agent.network.private_networks import listen_on_all_ports
 from prism_agent.runtime.base import MOUNT_POINTS
 from prism_agent.runtime.launcher import LaunchDescriptors
+from prism_agent.runtime.layout import public_settings
 from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET, listen
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.guest import STATUS, STREAMS_SOCKET
@@ -119,6 +120,7 @@ class Launch:
         self.guest_settings.append("layer=/base")
         for name, path in image.directories.items():
             self.guest_settings += (f"tree={name}", f"layer={self._share(_IMAGE, f'layer={path}')}")
+            self._jail_settings += public_settings(image, name)
 
     def add_layer(self, layer: MountedLayer) -> str:
         """Add a read-only disk with a layer, and return its device in the guest."""

@@ -100,6 +100,8 @@ static int read_setting(const char *key, char *value)
         return add_layer(clone_mount(value));
     if (strcmp(key, "layer-mount") == 0)
         return add_layer(atoi(value));
+    if (strcmp(key, "public") == 0)
+        return make_tree_public(value);
     if (strcmp(key, "snapshot") == 0)
         return add_snapshot_layer(atoi(value));
     if (strcmp(key, "bind") == 0 || strcmp(key, "share") == 0) {

@@ -17,6 +17,7 @@
  *   tree=PATH         a part of the sandbox's root file system, "/" first; may be repeated
  *   layer=PATH        read-only directory of the last tree, topmost first; may be repeated
  *   layer-mount=FD    the same as a mount
+ *   public=PATH       the last layer shows only what all users may read; see make_tree_public()
  *   snapshot=FD       mount of a layer of a snapshot, topmost first; may be repeated, before the trees
  *   shm=BYTES         size of /dev/shm
  *   bind=PATH         host file or directory to mount read-only …

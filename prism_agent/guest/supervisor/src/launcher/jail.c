@@ -18,6 +18,7 @@
 
 #include "create.h"
 #include "launch.h"
+#include "public.h"
 #include "root.h"
 #include "user_namespace.h"
 
@@ -50,6 +51,8 @@ static struct share {
     int mount_fd;
     bool read_only;
     const char *path;
+    bool is_public;
+    int empty; /* for show_only_public() */
 } shares[SHARES_MAX];
 
 static struct list cgroups, filters;
@@ -67,7 +70,7 @@ static int add_share(int mount_fd, bool read_only)
 {
     if (mount_fd < 0 || share_count == SHARES_MAX)
         return -1;
-    shares[share_count++] = (struct share){mount_fd, read_only, ""};
+    shares[share_count++] = (struct share){mount_fd, read_only, "", false, -1};
     return 0;
 }
 
@@ -82,6 +85,10 @@ static int read_setting(const char *key, char *value)
         return append(&filters, value);
     if (strcmp(key, "layer") == 0)
         return add_share(clone_mount(value), true);
+    if (strcmp(key, "public") == 0 && share_count > 0) {
+        shares[share_count - 1].is_public = true;
+        return value[0] && (shares[share_count - 1].empty = clone_mount(value)) < 0 ? -1 : 0;
+    }
     if (strcmp(key, "volume") == 0 || strcmp(key, "read-only-volume") == 0)
         return add_share(number, key[0] == 'r');
     if (strcmp(key, "argument") == 0 && program_count > 0)
@@ -127,7 +134,7 @@ static int mount_share(const struct share *share, int users, uid_t first_id)
     return (make_directory(above) != 0 && errno != EEXIST) || chown(above, first_id, first_id) ||
            make_directory(path) || map_ids(share->mount_fd, users, share->read_only) ||
            mount_setattr(share->mount_fd, "", AT_EMPTY_PATH, &attributes, sizeof attributes) ||
-           attach(share->mount_fd, AT_FDCWD, path);
+           attach(share->mount_fd, AT_FDCWD, path) || (share->is_public && show_only_public(path, share->empty));
 }
 
 static int enter_root(int users, uid_t first_id)

@@ -10,6 +10,7 @@
  *   volume=FD            mount of a volume …
  *   read-only-volume=FD
  *   at=PATH              … at /shares/PATH, with the ids inside the sandbox; may be repeated
+ *   public=PATH          as in create.h
  *   server=PATH          a program that serves such directories. It runs as the sandbox's root
  *   program=PATH         QEMU. It runs as an unprivileged user, and with the filters
  *   bridge=FDS           the bridge (../vm/bridge.h), like QEMU but as another user. The console is added

@@ -16,6 +16,7 @@
 
 #include "inside.h"
 #include "launch.h"
+#include "public.h"
 
 #define LAYERS_MAX 256
 #define TREES_MAX 8
@@ -32,6 +33,8 @@ static struct tree {
     const char *path;
     int first_layer, layer_count; /* in `layers` */
     int mount_fd;                 /* for make_root_read_only(), or -1 */
+    bool is_public;               /* see make_tree_public() */
+    int empty;                    /* for show_only_public() */
 } trees[TREES_MAX];
 static int layers[LAYERS_MAX], tree_count, layer_count;
 /* The first layers are those of a snapshot. */
@@ -44,7 +47,7 @@ int add_tree(const char *path)
     errno = E2BIG;
     if (tree_count == TREES_MAX)
         return -1;
-    trees[tree_count++] = (struct tree){path, layer_count, 0, -1};
+    trees[tree_count++] = (struct tree){path, layer_count, 0, -1, false, -1};
     return 0;
 }
 
@@ -68,6 +71,17 @@ int add_layer(int mount_fd)
     trees[tree_count - 1].layer_count++;
     layers[layer_count++] = mount_fd;
     return 0;
+}
+
+int make_tree_public(const char *empty)
+{
+    errno = EINVAL;
+    if (tree_count == 0 || trees[tree_count - 1].layer_count != 1)
+        return -1;
+    struct tree *tree = &trees[tree_count - 1];
+    tree->is_public = true;
+    tree->empty = empty[0] ? clone_mount(empty) : -1;
+    return empty[0] && tree->empty < 0 ? -1 : 0;
 }
 
 int add_snapshot_layer(int mount_fd)
@@ -157,8 +171,10 @@ static const char *attributes = ",redirect_dir=on";
 static int mount_overlay(const struct tree *tree, int upper, int work, const int *saved)
 {
     char options[OPTIONS_MAX], path[64];
-    /* Only with an index do hard links in a layer stay linked when one of them is written. */
-    int links = snapshot_count > 0 ? open_in_snapshot(0, (int)(tree - trees), "links") : -1;
+    /* Only with an index do hard links in a layer stay linked when one of them is written. An index
+     * needs file handles, which a public layer lacks. So there such links are on the disk from the
+     * start (snapshots/filling.py). */
+    int links = snapshot_count > 0 && !tree->is_public ? open_in_snapshot(0, (int)(tree - trees), "links") : -1;
     int length = snprintf(options, sizeof options, "upperdir=/proc/self/fd/%d,workdir=/proc/self/fd/%d,"
                           "xino=on,metacopy=off,index=%s%s,lowerdir=", upper, work, links < 0 ? "off" : "on",
                           attributes);
@@ -211,6 +227,17 @@ static void set_spare_files(bool present)
     close(spare);
 }
 
+/* Restrict the layer of a public tree. Returns 0, or -1 with errno. */
+static int restrict_layer(struct tree *tree, int work)
+{
+    char path[32];
+    /* Release 0.1.0 kept changes of linked files in an index. They would be lost without it. */
+    if (tree->is_public && unlinkat(work, "index", AT_REMOVEDIR) != 0 && errno == ENOTEMPTY)
+        tree->is_public = false;
+    snprintf(path, sizeof path, STAGE "/%d", tree->first_layer);
+    return tree->is_public ? show_only_public(path, tree->empty) : 0;
+}
+
 /* Mount the overlay of one tree, even if code of an earlier run has used up all inodes (the kernel
  * creates some files when it mounts an overlay). Returns 0 or an exit status. */
 static int mount_tree(int number)
@@ -224,6 +251,8 @@ static int mount_tree(int number)
     for (int i = 0; i < snapshot_count; i++)
         if ((saved[i] = open_in_snapshot(i, number, "upper")) < 0)
             return launch_failed("a layer of the snapshot is damaged");
+    if (restrict_layer(&trees[number], work) != 0)
+        return launch_failed("restrict a system directory of the node to its public files");
     int result = mount_overlay(&trees[number], upper, work, saved), error = errno;
     if (result != 0 && error == ENOSPC) {
         set_spare_files(false);

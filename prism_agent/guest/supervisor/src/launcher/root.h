@@ -20,6 +20,10 @@
 int add_tree(const char *path);
 int add_layer(int mount_fd);
 
+/* Show the one layer of the last tree as public.h describes it. `empty` is the path of an empty
+ * directory, or "" in place of -1. Only for idmapped layers. Returns as add_layer(). */
+int make_tree_public(const char *empty);
+
 /* Add a layer of a snapshot, topmost first, before the first tree. It has a directory for each tree, which
  * lies between the disk and the layers of this tree (layer_format.py). Returns as add_layer(). */
 int add_snapshot_layer(int mount_fd);
