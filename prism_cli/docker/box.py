@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.settings import ContainerSettings
 from prism_cli.docker.tar import read_tar
-from prism_client.aio.binds import Bind, is_same_disk, mark_disk, put_directory
+from prism_client.aio.binds import Bind, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
@@ -21,7 +21,6 @@ from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError, WrongStateError
-from prism_contract.limits import MIB
 
 #: How long a container waits for capacity in the cluster. Docker's clients wait without a limit.
 _START_TIMEOUT_S: Final = 3600.0
@@ -90,22 +89,17 @@ class Box:
 
     async def _prepare(self, settings: ContainerSettings) -> None:
         files = self.handle.files
-        if settings.hosts:
-            existing_hosts = await files.read_bytes("/etc/hosts", limit=MIB)
-            await files.write("/etc/hosts", existing_hosts + settings.hosts.encode())
         for _, bind in self._binds:
             await bind.resolve_target(self._resolve)
         for problem in await self.push():
             raise ClientError(problem)
         if settings.makes_directory and not await files.exists(settings.config["WorkingDir"]):
             await files.make_directory(settings.config["WorkingDir"])
-        for mount in settings.mounts:
-            if mount.kind == "tmpfs":
-                path = await self._resolve(mount.target)
-                await put_directory(self.connection, self.sandbox.id, path, 0o1777)
-        if any(each.seal for each in settings.spec.mounts):
+        for tmpfs in settings.spec.tmpfs:
+            await self._resolve(tmpfs.path)
+        if settings.spec.seal or any(each.seal for each in settings.spec.mounts):
             self._binds = [each for each in self._binds if not each[0].is_read_only]
-            # Sealed mounts become read-only at the second start.
+            # A sealed root and sealed mounts become read-only at the second start.
             await self.handle.restart()
 
     async def _resolve(self, target: str) -> str:

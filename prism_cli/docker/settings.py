@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker.hardening import read_hardening, read_tmpfs, tmpfs_options
 from prism_cli.docker.http import DockerError, refuse
 from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
-from prism_client.file_mounts import find_volume_conflict
+from prism_client.file_mounts import find_hardening_conflict, find_volume_conflict
 from prism_client.local_tree import LocalTree
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
@@ -40,8 +41,7 @@ _REFUSED: Final = {
 #: Fields that can change neither a result nor a protection, so they are ignored: notes, weights
 #: among the containers of a machine, and swap, which Docker also ignores on a machine without it.
 _HINTS: Final = re.compile(
-    "annotations|blkioweight(device)?|cpushares|memoryswap(piness)?|oomscoreadj|"
-    "capdrop|readonlyrootfs|securityopt|shmsize|ulimits"
+    "annotations|blkioweight(device)?|cpushares|memoryswap(piness)?|oomscoreadj"
 )
 #: Values that ask for what each sandbox has. Some clients always send them.
 _DEFAULTS: Final = (
@@ -76,6 +76,7 @@ class Mount:
         is_empty: Whether a new volume begins without the files of the image.
         labels: The labels of a new named volume.
         subpath: The path within the image that is mounted.
+        options: The options of a tmpfs, as `--tmpfs` takes them.
     """
 
     kind: str
@@ -85,6 +86,7 @@ class Mount:
     is_empty: bool = False
     labels: dict[str, str] = field(default_factory=dict)
     subpath: str = ""
+    options: str = ""
 
     @property
     def is_anonymous(self) -> bool:
@@ -195,7 +197,6 @@ class ContainerSettings:
         self.new_volumes: set[str] = set()
         self.mounts = self._read_mounts(host)
         self.ports = self._read_ports(host)
-        self.hosts = self._read_hosts(host.texts("ExtraHosts"))
         self.networks = self._read_networks(body, host)
         self.spec = self._make_spec(body, host)
         # Mark the field as read. Every sandbox has an init process.
@@ -212,6 +213,7 @@ class ContainerSettings:
             raise DockerError(400, f"unknown or invalid runtime name: {runtime}")
         spec = pb.SandboxSpec(limits=read_limits(host), runtime=_RUNTIMES[runtime])
         spec.privileged = self._read_privileges(host)
+        spec.MergeFrom(read_hardening(host, spec.privileged))
         spec.env.update(to_variables(body.texts("Env")))
         storage = host.part("StorageOpt")
         if size := storage.get("size", ""):
@@ -236,6 +238,8 @@ class ContainerSettings:
                 spec.volumes.add(
                     name=name, path=each.target, read_only=is_read_only, no_copy=each.is_empty
                 )
+            elif each.kind == "tmpfs":
+                spec.tmpfs.append(read_tmpfs(each.target, each.options))
             elif each.kind == "image":
                 spec.mounts.add(path=each.target, image=each.source, subpath=each.subpath)
             elif each.kind != "bind" or os.path.isdir(each.source):
@@ -256,10 +260,7 @@ class ContainerSettings:
                     f"{_NODE_NOT_SHARED}; it can have its own {DEVICES_TEXT}; for GPUs use "
                     "--gpus, and for others `prismctl docker --device`",
                 )
-        is_privileged = host.get("Privileged", False) or bool(devices) or needs_privileges(added)
-        if added and not is_privileged:
-            self.warnings.append("Prism ignores CapAdd: for all capabilities, use --privileged")
-        return is_privileged
+        return host.get("Privileged", False) or bool(devices) or needs_privileges(added)
 
     def _read_log_config(self, given: Fields) -> dict[str, Any]:
         driver = given.get("Type", "") or "json-file"
@@ -274,7 +275,8 @@ class ContainerSettings:
         mounts = [_parse_bind(text) for text in host.texts("Binds")]
         mounts += (_parse_mount(each) for each in host.parts("Mounts"))
         for path, options in host.part("Tmpfs").raw.items():
-            mounts.append(Mount("tmpfs", "", _target(path), "ro" in str(options).split(",")))
+            text = str(options or "")
+            mounts.append(Mount("tmpfs", "", _target(path), "ro" in text.split(","), options=text))
         targets = [each.target for each in mounts]
         if duplicates := [each for each in targets if targets.count(each) > 1]:
             raise DockerError(400, f"Duplicate mount point: {duplicates[0]}")
@@ -291,10 +293,13 @@ class ContainerSettings:
         }
         if conflict := find_volume_conflict(files, volumes):
             raise refuse("this bind mount", conflict)
-        if any(each.kind == "tmpfs" for each in mounts):
-            self.warnings.append(
-                "Prism puts a tmpfs on the disk of the sandbox, and ignores its options except ro"
-            )
+        if conflict := find_hardening_conflict(
+            {each.target: not each.is_read_only for each in mounts if each.target in files},
+            [each.target for each in mounts if each.kind != "tmpfs"],
+            [each.target for each in mounts if each.kind == "tmpfs"],
+            host.get("ReadonlyRootfs", False),
+        ):
+            raise refuse("this bind mount", conflict)
         return sorted(mounts, key=lambda each: each.target)
 
     def _read_ports(self, host: Fields) -> list[PublishedPort]:
@@ -326,18 +331,6 @@ class ContainerSettings:
             numbers -= {each.port for each in ports}
             ports += (PublishedPort(each, "127.0.0.1", 0) for each in sorted(numbers))
         return ports
-
-    def _read_hosts(self, texts: list[str]) -> str:
-        """Return the lines to add to /etc/hosts."""
-        lines = []
-        for name, _, address in (text.replace("=", ":", 1).partition(":") for text in texts):
-            if address == "host-gateway":
-                self.warnings.append(
-                    f"Prism ignores the host {name}: {_NODE_NOT_SHARED} or with this machine"
-                )
-            else:
-                lines.append(f"{address}\t{name}\n")
-        return "".join(lines)
 
     def _read_networks(self, body: Fields, host: Fields) -> dict[str, list[str]]:
         mode = host.get("NetworkMode", "")
@@ -453,6 +446,7 @@ def _parse_mount(mount: Fields) -> Mount:
         is_empty=is_empty,
         labels=mount.part("VolumeOptions").labels(),
         subpath=subpath,
+        options=tmpfs_options(mount),
     )
 
 

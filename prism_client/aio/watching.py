@@ -462,7 +462,8 @@ def wait_limit_s(connection: Connection, sandbox: pb.Sandbox) -> float:
     is_restorable = sandbox.spec.on_node_loss == pb.ON_NODE_LOSS_RESTORE
     # Without a leader, nothing is known about the sandbox.
     is_unknown = sandbox.state == pb.SANDBOX_STATE_UNSPECIFIED
-    return connection.sandbox_timeout_s if is_restorable or is_unknown else connection.timeout_s
+    limit_s = connection.sandbox_timeout_s if is_restorable or is_unknown else connection.timeout_s
+    return limit_s + sandbox.spec.stop_grace_period.seconds
 
 
 def wait_timeout(timeout_s: float, sandbox: pb.Sandbox, wanted: int) -> ClientError:

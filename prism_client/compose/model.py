@@ -61,12 +61,14 @@ class CopiedFile:
 
     Attributes:
         source: Its path on this machine, or the contents of the file as a string.
-        is_public: Whether all users of the sandbox can read it, whatever its permissions are here.
+        mode: The permissions of a secret or a config. Other files keep those that they have here.
+        owner: UID:GID of a secret or a config. Empty: the sandbox's user.
     """
 
     source: Path | str = field(repr=False)
     target: str
-    is_public: bool = False
+    mode: int | None = None
+    owner: str = ""
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,30 @@
 """Reads the volumes, secrets and configs of a service."""
 
 import os
+import posixpath
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from prism_client.compose.files import LocalPath
 from prism_client.compose.model import ComposeError, CopiedFile, WritableBind
-from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_text
-from prism_client.file_mounts import find_volume_conflict
+from prism_client.compose.values import (
+    check_keys,
+    expect_mapping,
+    to_bytes,
+    to_count,
+    to_flag,
+    to_mode,
+    to_text,
+)
+from prism_client.file_mounts import find_hardening_conflict, find_volume_conflict
+from prism_client.hardening import parse_tmpfs
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.names import SECRETS_DIRECTORY
+
+#: The highest id of a user or a group. The next one means "no change" to the kernel.
+_ID_MAX: Final = 2**32 - 2
 
 
 @dataclass
@@ -21,6 +36,7 @@ class Mounts:
         files: The files that are copied into the sandbox.
         volumes: The option `volumes` of the sandbox.
         mounts: The option `mounts` of the sandbox.
+        tmpfs: The texts of the option `tmpfs`, by path.
         directories: The local directory of each bind mount, by target path.
         writable_binds: The bind mounts that are not read-only.
     """
@@ -29,8 +45,11 @@ class Mounts:
     files: list[CopiedFile] = field(default_factory=list)
     volumes: dict[str, str] = field(default_factory=dict)
     mounts: list[str] = field(default_factory=list)
+    tmpfs: dict[str, str] = field(default_factory=dict)
     directories: dict[str, Path] = field(default_factory=dict)
     writable_binds: list[WritableBind] = field(default_factory=list)
+    #: The anonymous volumes that need no mount on a writable root.
+    _anonymous: list[str] = field(default_factory=list)
 
     def add_volumes(self, entries: list[Any], names: Mapping[str, str], where: str) -> None:
         """Add the `volumes` of a service.
@@ -66,9 +85,10 @@ class Mounts:
             elif kind == "image":
                 self._add_image(to_text(source), target, entry.get("image") or {}, where)
             elif kind == "tmpfs":
-                self.warnings.append(f"{where}: {target} is an ordinary directory, and not a tmpfs")
-                if is_nested:
-                    self.mounts.append(f"{target}:nocopy")
+                options = _tmpfs_options(entry.get("tmpfs") or {}, f"{where}.tmpfs")
+                self.add_tmpfs(
+                    _with_modes(target, [*options, "ro"] if is_read_only else options), where
+                )
             elif kind != "volume":
                 raise ComposeError(f"{where}.type: {kind} is not supported")
             elif source:
@@ -83,6 +103,15 @@ class Mounts:
             # Otherwise the sandbox's own writable directory has the same effect.
             elif modes or is_read_only or is_nested:
                 self.mounts.append(_with_modes(target, [*modes, "seal"] if is_read_only else modes))
+            else:
+                self._anonymous.append(target)
+
+    def add_tmpfs(self, text: str, where: str) -> None:
+        """Add a tmpfs in the form PATH[:OPTIONS]."""
+        try:
+            self.tmpfs[posixpath.normpath(parse_tmpfs(text).path)] = text
+        except InvalidArgumentError as error:
+            raise ComposeError(f"{where}: {error.message.removeprefix('tmpfs: ')}") from None
 
     def _add_image(self, image: str, target: str, settings: Any, where: str) -> None:
         check_keys(expect_mapping(settings, f"{where}.image"), {"subpath"}, f"{where}.image.")
@@ -132,10 +161,11 @@ class Mounts:
             check_keys(entry, {"source", "target", "uid", "gid", "mode"}, f"{where}.")
             name = entry["source"]
             target = entry["target"]
+            mode = 0o444 if entry.get("mode") is None else to_mode(entry["mode"], f"{where}.mode")
+            owner = ""
+            # A file that not all users can read belongs to root by default, as in Docker.
             if entry.keys() & {"uid", "gid", "mode"}:
-                self.warnings.append(
-                    f"{where}: all users can read {name}: uid, gid and mode are ignored"
-                )
+                owner = ":".join(str(_to_id(entry, key, where)) for key in ("uid", "gid"))
             if (settings := (defined or {}).get(name)) is None:
                 raise ComposeError(f"{where}: {name}: is missing in the `{kind}` of the file")
             place = f"{kind}.{name}"
@@ -149,15 +179,46 @@ class Mounts:
                 source = to_text(settings["content"])
             else:
                 raise ComposeError(f"{place}: needs a `file`, or an `environment` that is set")
-            self._add_file(CopiedFile(source, target, is_public=True), True, place)
+            self._add_file(CopiedFile(source, target, mode, owner), True, place)
 
-    def check_files(self, where: str) -> None:
-        """Check that no file is copied into a named volume. Call it after all mounts are added."""
+    def complete(self, where: str, *, is_read_only: bool) -> None:
+        """Add the mounts that depend on others, and check that each file can be copied.
+
+        Args:
+            where: The key, for messages.
+            is_read_only: Whether the root file system is read-only.
+        """
         files = [each.target for each in self.files if each.target not in self.directories]
+        if is_read_only or self.tmpfs:
+            self.mounts += self._anonymous
+        has_secrets = any(each.startswith(f"{SECRETS_DIRECTORY}/") for each in files)
+        if has_secrets and posixpath.dirname(SECRETS_DIRECTORY) in self.tmpfs:
+            self.mounts.append(f"{SECRETS_DIRECTORY}:nocopy")
         mounts = {each.partition(":")[0]: "" for each in self.mounts if each.startswith("/")}
         mounts |= {each.partition(":")[0]: name for name, each in self.volumes.items()}
-        if conflict := find_volume_conflict(files, mounts):
+        writable = {each: f"{each}:file,seal" not in self.mounts for each in files}
+        conflict = find_volume_conflict(files, mounts)
+        if conflict := conflict or find_hardening_conflict(
+            writable, mounts, self.tmpfs, is_read_only
+        ):
             raise ComposeError(f"{where}: {conflict}")
+
+
+def _tmpfs_options(settings: Any, where: str) -> list[str]:
+    check_keys(expect_mapping(settings, where), {"size", "mode"}, f"{where}.")
+    options = []
+    if size := settings.get("size"):
+        options.append(f"size={to_bytes(size, f'{where}.size')}")
+    if mode := settings.get("mode"):
+        options.append(f"mode={to_mode(mode, f'{where}.mode'):o}")
+    return options
+
+
+def _to_id(entry: Mapping[str, Any], key: str, where: str) -> int:
+    number = to_count(entry.get(key) or 0, f"{where}.{key}")
+    if not 0 <= number <= _ID_MAX:
+        raise ComposeError(f"{where}.{key}: must be 0 to {_ID_MAX}")
+    return number
 
 
 def _with_modes(target: str, modes: list[str]) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final, get_args
 
 from prism_client.compose.files import LocalPath
+from prism_client.compose.hardening import HARDENING_KEYS, read_hardening
 from prism_client.compose.model import Build, ComposeError, Condition, HealthCheck, Service
 from prism_client.compose.mounts import Mounts
 from prism_client.compose.policies import (
@@ -45,9 +46,9 @@ _KEYS: Final = frozenset({
     "pids_limit", "deploy", "networks", "network_mode", "hostname", "container_name", "labels",
     "profiles", "secrets", "configs", "links", "runtime", "gpus", "scale",
     "privileged", "cap_add", "devices", "restart", "logging", "platform", "pull_policy",
-    "stdin_open", "tty",
+    "stdin_open", "tty", "tmpfs", *HARDENING_KEYS,
     # These make no difference: every sandbox has an init process, and all ports are open.
-    "init", "stop_grace_period", "expose",
+    "init", "expose",
 })  # fmt: skip
 #: The runtimes of Docker that Prism has too. Empty: the default of the node.
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
@@ -77,13 +78,6 @@ _INSTEAD_IN_NETWORK: Final = dict.fromkeys(
 #: Keys that can change neither a result nor a protection, each with its warning text.
 _IGNORED: Final = {
     "develop": "it is only for `docker compose watch`",
-    "cap_drop": "each sandbox has the capabilities of a Docker container",
-    "security_opt": "sandboxes are isolated in their own way",
-    "ulimits": "sandboxes have limits of their own",
-    "shm_size": "shared memory can use all memory of the sandbox",
-    "tmpfs": "the path is an ordinary directory",
-    "read_only": "the sandbox can write to its own copy of the image",
-    "extra_hosts": "names are resolved as `x-prism` allows",
 }
 _IGNORED_IN_DEPLOY: Final = dict.fromkeys(
     ("endpoint_mode", "labels", "mode", "placement", "rollback_config", "update_config"),
@@ -138,15 +132,19 @@ class ServiceReader:
             raise ComposeError(f"{where}image: the key is missing")
         mounts = Mounts(self.warnings)
         mounts.add_volumes(values["volumes"], self._volumes, f"{where}volumes")
+        for text in to_list(values.get("tmpfs") or [], f"{where}tmpfs"):
+            mounts.add_tmpfs(text, f"{where}tmpfs")
         for kind in ("secrets", "configs"):
             mounts.add_uses(values[kind], kind, self._contents.get(kind), where + kind)
-        mounts.check_files(f"{where}volumes")
+        mounts.complete(f"{where}volumes", is_read_only=to_flag(values.get("read_only")))
         options = self._read_options(values, where)
         copies_binds = options.pop("copy_binds", False)
         if mounts.volumes:
             options["volumes"] = mounts.volumes
         if mounts.mounts:
             options["mounts"] = mounts.mounts
+        if mounts.tmpfs:
+            options["tmpfs"] = list(mounts.tmpfs.values())
         networks, aliases = self._read_networks(values, where)
         for other in chosen.values():
             aliases += [alias for service, alias in _read_links(other) if service == name]
@@ -243,6 +241,7 @@ class ServiceReader:
             options["devices"] = {GPU: gpus}
         if self._read_privileges(values, where):
             options["privileged"] = True
+        options |= read_hardening(values, where, "privileged" in options)
         runtime = to_text(values.get("runtime"))
         if runtime not in _RUNTIMES:
             raise ComposeError(f"{where}runtime: {runtime} is not supported: use runc or runsc")
@@ -269,12 +268,7 @@ class ServiceReader:
                     f"{DEVICES_TEXT}; name other devices in `x-prism: {{devices: {{KIND: 1}}}}`"
                 )
         added = to_list(values.get("cap_add") or [], f"{where}cap_add")
-        if to_flag(values.get("privileged")) or devices or needs_privileges(added):
-            return True
-        if added:
-            hint = "for all capabilities, use `privileged: true`"
-            self.warnings.append(f"{where}cap_add is ignored: {hint}")
-        return False
+        return to_flag(values.get("privileged")) or bool(devices) or needs_privileges(added)
 
     def _read_limits(
         self, values: Mapping[str, Any], where: str

@@ -166,3 +166,13 @@ def to_count(value: Any, where: str) -> int:
         return parse_integer(text.removeprefix("+"), signed=not text.startswith("+"))  # as Go does
     except ValueError:
         raise ComposeError(f"{where}: {value!r} is not a whole number") from None
+
+
+def to_mode(value: Any, where: str) -> int:
+    """Return permission bits. A text is octal, and a number is as YAML has read it."""
+    mode = value
+    if isinstance(value, str) and is_integer(digits := value.removeprefix("0o"), base=8):
+        mode = parse_integer(digits, base=8)
+    if type(mode) is not int or not 0 <= mode <= 0o7777:
+        raise ComposeError(f"{where}: {value!r} is not a mode such as 0440")
+    return mode

@@ -442,7 +442,7 @@ async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
     ):
         box = await Box.create(connection, pb.CreateSandboxRequest(), settings, AsyncMock())
     assert {"/real/run", "/real/lock"} <= set(box.targets)  # an export leaves them out
-    assert [it.args[2] for it in copier.upload_parts.call_args_list] == ["/real", "/real"]
+    assert [it.args[2] for it in copier.upload_parts.call_args_list] == ["/real"]
 
 
 async def test_an_export_leaves_out_a_mount_below_a_link_of_the_image(

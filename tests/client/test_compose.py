@@ -175,7 +175,6 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
             image: nginx
             develop: {watch: [{action: rebuild, path: .}]}
             user: $NOBODY
-            cap_add: [SYS_NICE]
             volumes: ["./conf:/data", "./new:/var/lib/db", "..:/up", /app/node_modules]
             labels: ["traefik.http.routers.web.rule=Host(`example.com`)", "team=search"]
             deploy: {mode: replicated, resources: {reservations: {memory: 1g}}}
@@ -191,7 +190,6 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
     for words in (
         "services.web.develop is ignored",
         "the variable NOBODY is not set",
-        "services.web.cap_add",
         "./new does not exist",
         ".. is outside",
         "services.web.labels",
@@ -207,7 +205,8 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
         ("privileged: true", True),
         ("cap_add: [cap_sys_admin]", True),
         ("devices: ['/dev/fuse:rw', {source: /dev/net/tun, target: /dev/net/tun}]", True),
-        ("privileged: false, cap_add: [SYS_PTRACE]", False),
+        ("cap_add: [SYS_PTRACE]", True),
+        ("privileged: false, cap_add: [CHOWN]", False),
     ],
 )
 def test_a_service_that_needs_rights_over_its_kernel_is_privileged(
@@ -597,7 +596,7 @@ async def test_a_health_check_that_an_outage_has_held_up_does_not_count() -> Non
 async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:
     os.mkfifo(directory / "pipe")
     sandbox = AsyncMock()
-    await copy_files(sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
+    await copy_files(AsyncMock(), sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
     sandbox.files.upload.assert_awaited_once()
 
 
@@ -643,8 +642,8 @@ async def test_a_service_that_must_complete_need_not_pass_the_check_of_its_image
     image = {"Healthcheck": {"Test": ["CMD", "curl", "localhost"]}}
     healthy = AsyncMock()
     monkeypatch.setattr(start, "read_image", AsyncMock(return_value=image))
-    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=()))
-    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=(Mock(), Mock())))
+    monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
     monkeypatch.setattr(start, "wait_until_completed", AsyncMock())
     monkeypatch.setattr(start, "wait_until_healthy", healthy)
     web = Service("web", "app", depends_on={"migrate": "service_completed_successfully"})
@@ -684,13 +683,57 @@ def test_options_get_the_types_of_the_sdk(
 
 def test_a_tmpfs_below_a_read_only_mount_is_writable(directory: Path) -> None:
     service = read_one(directory, "volumes: ['./conf:/app:ro', {type: tmpfs, target: /app/tmp}]")
-    assert service.options["mounts"] == ["/app:nocopy,seal", "/app/tmp:nocopy"]
+    assert service.options["mounts"] == ["/app:nocopy,seal"]
+    assert service.options["tmpfs"] == ["/app/tmp"]
+
+
+def test_the_keys_that_harden_a_service_become_options_of_its_sandbox(directory: Path) -> None:
+    service = read_one(
+        directory,
+        "read_only: true, cap_drop: [all], cap_add: [CAP_CHOWN], shm_size: 1m, tmpfs: /run, "
+        "security_opt: ['no-new-privileges:true', 'label=disable'], stop_grace_period: 1m, "
+        "ulimits: {nproc: 5, nofile: {soft: 7, hard: 9}}, extra_hosts: {db: ['::1', 10.0.0.5]}, "
+        "volumes: [/cache, {type: tmpfs, target: /t, tmpfs: {size: 1k, mode: 0700}}]",
+    )
+    assert service.options == {
+        "env": {},
+        "read_only": "seal",
+        "cap_drop": ["ALL"],
+        "cap_add": ["CHOWN"],
+        "no_new_privileges": True,
+        "ulimits": ["nproc=5:5", "nofile=7:9"],
+        "extra_hosts": ["db=::1", "db=10.0.0.5"],
+        "shm_size": 1 << 20,
+        "stop_grace_period": 60,
+        "mounts": ["/cache"],
+        "tmpfs": ["/t:size=1024,mode=700", "/run"],
+    }
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ("cap_drop: [FLY]", "cap_drop: 'FLY' is not a capability"),
+        ("security_opt: ['seccomp:unconfined']", "needs a privileged sandbox"),
+        ("security_opt: ['apparmor:mine']", "is not supported"),
+        ("tmpfs: '/t:suid'", "'suid' is not supported"),
+        ("ulimits: {nofile: {soft: 1}}", "ulimits.nofile"),
+        ("extra_hosts: ['a:host-gateway']", "host-gateway is not supported"),
+        ("tmpfs: /t, volumes: ['./web.env:/t/a:ro']", "is in the tmpfs /t"),
+        ("read_only: true, volumes: ['./web.env:/a']", "is on the read-only root"),
+    ],
+)
+def test_hardening_that_a_sandbox_cannot_honour_is_refused(
+    directory: Path, keys: str, words: str
+) -> None:
+    with pytest.raises(ComposeError, match=words):
+        read_one(directory, keys)
 
 
 async def test_all_services_get_the_history_of_the_project(monkeypatch: pytest.MonkeyPatch) -> None:
-    create = AsyncMock(return_value=())
+    create = AsyncMock(return_value=(Mock(), Mock()))
     monkeypatch.setattr(start, "start_sandbox", create)
-    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
     await start.start_project(Mock(), Project("shop", (Service("web", "host"),)), {"history": 60})
     assert create.call_args.args[1].spec.history.seconds == 60
 
@@ -700,8 +743,8 @@ async def test_an_error_of_the_start_names_its_service(
     directory: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     monkeypatch.setattr(start, "build_image", AsyncMock())
-    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=()))
-    monkeypatch.setattr(start, "AsyncSandbox", AsyncMock)
+    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=(Mock(), Mock())))
+    monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
     monkeypatch.setattr(start, "delete_all", AsyncMock())
     monkeypatch.setattr(start, step, AsyncMock(side_effect=ComposeError("failed")))
     project = read(directory, "services: {web: {build: .}}")

@@ -218,3 +218,41 @@ async def test_changes_in_bind_mounts_return_at_the_end_of_the_block(
     assert (tmp_path / copy).read_text() == "start\nfirst\nrow\n"
     (kept,) = await prism.sandboxes(labels={"compose": "conflict"})
     assert kept.state == "STOPPED"
+
+
+async def test_a_service_stays_hardened_after_a_stop_a_restore_and_in_a_fork(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    (tmp_path / "key").write_text("key")
+    (tmp_path / "compose.yaml").write_text("""
+        secrets: {key: {file: ./key}}
+        services:
+          app:
+            image: busybox:1
+            # It needs more than the default grace period to end.
+            command: [sh, -c, "trap 'sleep 6; touch /data/clean; exit' TERM; touch /run/up;
+              while :; do sleep 0.1; done"]
+            read_only: true
+            tmpfs: [/run]
+            volumes: [/data]
+            cap_drop: [ALL]
+            stop_grace_period: 2m
+            secrets: [{source: key, uid: "7", gid: "9", mode: 0400}]
+    """)
+    script = (
+        "busybox stat -c '%a %u %g' /run/secrets/key; cat /run/secrets/key || echo denied; "
+        "touch /file || echo read-only; grep CapEff /proc/self/status | cut -f2"
+    )
+    expected = "400 7 9\ndenied\nread-only\n0000000000000000\n"
+    async with prism.compose(tmp_path) as services:
+        app = services["app"]
+        assert (await app.exec(script)).stdout == expected
+        assert (await app.exec("cat /run/secrets/key", user="7")).stdout == "key"
+        await app.exec("until test -e /run/up; do sleep 0.1; done", check=True)
+        await app.restart()
+        assert (await app.exec("ls /data")).stdout == "clean\n"
+        await app.restore(await app.snapshot())
+        (fork,) = await app.fork()
+        for each in (app, fork):
+            assert (await each.exec(script)).stdout == expected
+        await fork.delete()

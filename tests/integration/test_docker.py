@@ -780,9 +780,40 @@ def test_a_prune_says_how_much_space_it_has_freed(client: docker.DockerClient) -
 
 
 def test_a_harmless_setting_is_a_warning(client: docker.DockerClient) -> None:
-    made = client.api.create_container(IMAGE, host_config={"CapAdd": ["SYS_PTRACE"]})
-    assert made["Warnings"] == ["Prism ignores CapAdd: for all capabilities, use --privileged"]
+    made = client.api.create_container(IMAGE, host_config={"CpuShares": 2})
+    assert made["Warnings"] == ["Prism ignores CpuShares: a sandbox has no such setting"]
     client.api.remove_container(made)
+
+
+def test_a_container_stays_hardened_after_a_restart(
+    client: docker.DockerClient, tmp_path: Path
+) -> None:
+    (tmp_path / "conf").write_text("bound\n")
+    box = client.containers.run(
+        IMAGE,
+        FOREVER,
+        detach=True,
+        read_only=True,
+        working_dir="/new",
+        volumes=[f"{tmp_path}/conf:/etc/conf:ro", f"{tmp_path}:/data"],
+        tmpfs={"/tmp": "size=1m"},
+        cap_drop=["ALL"],
+        cap_add=["NET_RAW"],
+        security_opt=["no-new-privileges"],
+        ulimits=[{"Name": "nofile", "Soft": 77, "Hard": 99}],
+        shm_size="2m",
+        extra_hosts={"db.test": "127.0.0.7"},
+    )
+    script = """
+        touch /file 2>/dev/null || echo read-only; ls /tmp; touch /tmp/file; pwd; cat /etc/conf
+        grep -E 'CapEff|NoNewPrivs' /proc/self/status | cut -f2; ulimit -n; tail -1 /etc/hosts
+        echo $(($(busybox stat -fc '%b * %S' /tmp))) $(($(busybox stat -fc '%b * %S' /dev/shm)))
+    """
+    expected = "read-only /new bound 0000000000002000 1 77 127.0.0.7 db.test 1048576 2097152"
+    assert shell(box, script).split() == expected.split()
+    box.restart(timeout=0)
+    assert shell(box, script).split() == expected.split()
+    box.remove(force=True)
 
 
 def test_a_container_that_the_cluster_ends_says_so(

@@ -40,6 +40,7 @@ class ServiceBinds:
         targets = [each.target for each in self._service.files]
         targets += (each.path for each in spec.mounts)
         targets += (each.path for each in spec.volumes)
+        targets += (each.path for each in spec.tmpfs)
         await mark_disk(self._connection, self._record.id)
         for each in sorted(self._service.writable_binds, key=lambda it: it.target):
             source = str(each.source)

@@ -15,7 +15,7 @@ from prism.volume.v1 import volume_pb2
 from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
 from prism_client.aio.composing.binds import ServiceBinds
-from prism_client.aio.composing.files import copy_files
+from prism_client.aio.composing.files import copy_files, make_working_directory
 from prism_client.aio.composing.health import (
     check_command,
     merge_check,
@@ -277,19 +277,14 @@ class _Start:
         if self._on_binds is not None and service.writable_binds:
             bound = {each.target for each in service.writable_binds}
             others = tuple(each for each in service.files if each.target not in bound)
-            await copy_files(sandbox, replace(service, files=others))
+            await copy_files(created[0], sandbox, replace(service, files=others))
             binds = ServiceBinds(*created, service)
             await binds.push()
             self._on_binds(binds)
         else:
-            await copy_files(sandbox, service)
-        if service.working_dir and not await sandbox.files.exists(service.working_dir):
-            await sandbox.files.make_directory(service.working_dir)
-            # If the image has no `chown`, the directory stays owned by root.
-            if service.user:
-                command = ["chown", service.user, service.working_dir]
-                await sandbox.exec(command, user="root", helper=True)
-        if any(mount.seal for mount in request.spec.mounts):
+            await copy_files(created[0], sandbox, service)
+        await make_working_directory(created[0], sandbox, service)
+        if request.spec.seal or any(mount.seal for mount in request.spec.mounts):
             await sandbox.restart()
 
     async def _check_architecture(self, service: Service, node_id: str) -> None:

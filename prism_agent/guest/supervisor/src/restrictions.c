@@ -53,11 +53,17 @@ void allow_locked_memory(void)
     setrlimit(RLIMIT_MEMLOCK, &now); /* check_restrictions() reports a failure */
 }
 
+/* Return whether the sandbox has a limit of its own for a resource (limits.c). The lower one applies. */
+static bool has_own_limit(int resource)
+{
+    return resource == RLIMIT_NPROC || resource == RLIMIT_NOFILE;
+}
+
 int check_restrictions(void)
 {
     struct rlimit now = {0};
     for (int i = 0; i < RLIM_NLIMITS; i++)
-        if (is_wanted[i] && i != RLIMIT_NPROC && (getrlimit(i, &now) != 0 || wanted[i].rlim_max > now.rlim_max)) {
+        if (is_wanted[i] && !has_own_limit(i) && (getrlimit(i, &now) != 0 || wanted[i].rlim_max > now.rlim_max)) {
             fprintf(stderr, "ulimits: %s can be at most %llu on this node; the runtime vm allows more\n", names[i],
                     i == RLIMIT_CORE ? 0 : (unsigned long long)now.rlim_max);
             return 1;
@@ -73,11 +79,12 @@ static int apply_limit(int resource)
     /* With 0, the kernel would send core dumps to a program of the node again. */
     if (resource == RLIMIT_CORE && now.rlim_max == NO_CORE_DUMPS)
         return 0;
-    /* The sandbox's limit of processes applies too (limits.c). */
     if (resource == RLIMIT_NPROC && limit.rlim_cur > now.rlim_cur)
         limit.rlim_cur = now.rlim_cur;
-    if (resource == RLIMIT_NPROC && limit.rlim_max > now.rlim_max)
+    if (has_own_limit(resource) && limit.rlim_max > now.rlim_max)
         limit.rlim_max = now.rlim_max;
+    if (limit.rlim_cur > limit.rlim_max)
+        limit.rlim_cur = limit.rlim_max;
     return setrlimit(resource, &limit);
 }
 

@@ -58,6 +58,8 @@ async def test_each_option_holds_after_restarts_of_the_agent_and_of_the_sandbox(
         assert "read-only" in refused.message.lower()
 
     await control_plane.create("hard", spec=spec(options))
+    await agent.run("hard", [], session="main", command="cd /data")
+    assert (await agent.run("hard", [], session="main", command="pwd")).stdout == b"/data\n"
     await check()
     await kill_and_restart(agent, control_plane)
     await check()
@@ -77,6 +79,13 @@ async def test_a_sealed_root_is_read_only_from_the_second_start(
     await agent.sh("sealed", "mount -o remount,rw /")
     assert READ_ONLY in await agent.sh("sealed", "echo > /etc/given")
     assert await agent.sh("sealed", "cat /etc/given") == "given"
+
+
+async def test_a_high_limit_of_open_files_gives_all_that_the_sandbox_can_have(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
+) -> None:
+    await control_plane.create("files", spec=spec({"ulimits": ["nofile=1048576"]}))
+    assert await agent.sh("files", "ulimit -Sn") == await agent.sh(sandbox, "ulimit -Hn")
 
 
 async def test_a_ulimit_is_applied_or_the_start_fails(
