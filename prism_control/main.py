@@ -230,7 +230,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     show_default=True,
     metavar="SECONDS",
     help="Time until a log is copied without its removed histories, and then until the old log is "
-    "deleted. An older backup cannot read the histories of that log.",
+    "deleted, unless a backup needs it.",
 )
 @click.option(
     "--cost-max",

@@ -9,12 +9,14 @@ from prism.cluster.v1 import cluster_pb2
 from prism_cli.cluster.views import info_rows
 from prism_cli.command import command
 from prism_cli.files import errors_of
+from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_details, write_live_details, write_unless_table
-from prism_cli.terminal.quantities import format_bytes
+from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_cli.watching import Every, Watch, repeat
 from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
+from prism_contract.errors import WrongStateError
 
 
 @command("info", examples=["prismctl info", "prismctl info --watch", "prismctl info -o json"])
@@ -42,6 +44,15 @@ def _get_cluster(client: Client) -> cluster_pb2.Cluster:
 def backup(
     settings: Settings,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File to write.")],
+    keep: Annotated[
+        float | None,
+        time_option(
+            "--keep",
+            "How long the object store keeps the data that this backup needs, even if it is "
+            "removed or replaced.  [default: 3d]",
+            may_be_zero=True,
+        ),
+    ] = None,
 ) -> None:
     """Write a backup of the cluster's state to a file, which `prismd restore` can read.
 
@@ -57,9 +68,13 @@ def backup(
         write_atomically(file) as output,
     ):
         request = cluster_pb2.BackupRequest()
+        if keep is not None:
+            request.keep.FromMilliseconds(int(keep * 1000))
         for part in client.stream(lambda stubs: stubs.cluster.Backup, request):
             size += output.write(part.data)
             contents.MergeFrom(part.contents)
+        if request.keep.ToMilliseconds() and not contents.HasField("keep"):
+            raise WrongStateError("--keep: needs all control nodes to be upgraded")
     typer.echo(f"{file}: {size} bytes", err=True)
     if contents.snapshots or contents.images or contents.volumes:
         typer.echo(
@@ -69,4 +84,7 @@ def backup(
             f"{contents.in_object_store} of the snapshots and images; the rest is only on nodes.",
             err=True,
         )
+    if contents.HasField("keep"):
+        duration = format_duration(contents.keep.ToMilliseconds() / 1000)
+        typer.echo(f"What it needs from an object store is kept for {duration}.", err=True)
     write_unless_table(settings.format, {"file": str(file), "size_bytes": size}, str(file))

@@ -4,6 +4,7 @@ GetCluster, WatchCluster and ListControlNodes work without a leader too.
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
@@ -21,20 +22,28 @@ from prism_contract.errors import (
     TooManyCallsError,
     TooManyWrongTokensError,
     UnauthenticatedError,
+    WrongStateError,
 )
 from prism_contract.limits import AMOUNT_MAX
 from prism_contract.threads import run_in_thread
 from prism_control.api.member_removal import Members, remove_member
 from prism_control.calls import validation
+from prism_control.calls.agent_calls import call_leader
 from prism_control.calls.context import wait_for_writes
 from prism_control.calls.forward import Context, Forwarder, accept_missing, time_left_s
 from prism_control.data.histories.protection import cluster_warnings
 from prism_control.data.records import redundancy
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
+from prism_control.state.stored import HOLDS_VERSION, HoldFolders
 
 #: For a new member's address without a port: the default port of `prismd --raft`.
 _RAFT_PORT: Final = 4200
+#: How long the object store keeps the data of a backup. A daily backup may fail once.
+_KEEP_DEFAULT_S: Final = 3 * 86_400
+#: A hold cannot be ended early, so a mistake must not last for years.
+_KEEP_S_MAX: Final = 400 * 86_400
+_BACKUP: Final = "/prism.cluster.v1.ClusterService/Backup"
 #: Pause between two responses of a watch.
 _WATCH_PAUSE_S: Final = 1.0
 #: How long a watch waits for the leader, which answers in milliseconds. Without its answer, the
@@ -263,13 +272,31 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         leader = await self._members().transfer(request.control_node)
         return cluster_pb2.TransferLeadershipResponse(leader_id=f"{leader:016x}")
 
-    async def Backup(
+    async def Backup(  # type: ignore[override]  # leaves messages encoded
         self, request: cluster_pb2.BackupRequest, context: Context
-    ) -> AsyncIterator[cluster_pb2.BackupResponse]:
+    ) -> AsyncIterator[cluster_pb2.BackupResponse | bytes]:
         """Stream a consistent copy of the state that contains all acknowledged writes."""
+        keep = request.keep if request.HasField("keep") else None
+        keep_ms = validation.parse_duration_ms(keep, "keep", _KEEP_DEFAULT_S, _KEEP_S_MAX)
         await wait_for_writes(self._view.read_barrier, time_left_s(context))
+        can_hold = self._view.machine().command_version >= HOLDS_VERSION
+        if keep is not None and keep_ms and not can_hold:
+            raise WrongStateError("keep: needs all control nodes to be upgraded", field="keep")
+        holds = can_hold and keep_ms > 0
+        if holds and (leader := await self._view.forwarder.leader_channel(context)):
+            async with contextlib.aclosing(call_leader(leader, _BACKUP, request, context)) as parts:
+                async for part in parts:
+                    yield part
+            return
+        if holds:
+            await self._view.commit(HoldFolders(keep_ms))
         records = iter(self._view.backup())
-        contents: cluster_pb2.BackupContents | None = _contents(self._view.machine())
+        summary = _contents(self._view.machine())
+        if holds:
+            # Folders that were added since the first hold are in the backup too.
+            await self._view.commit(HoldFolders(keep_ms))
+            summary.keep.FromMilliseconds(keep_ms)
+        contents: cluster_pb2.BackupContents | None = summary
         while (data := await run_in_thread(next, records, None)) is not None:
             yield cluster_pb2.BackupResponse(data=data, contents=contents)
             contents = None

@@ -225,6 +225,8 @@ class Collector:
         for node in ready_nodes(machine) if garbage else ():
             nodes.setdefault(object_store_of(node), []).append(node)
         due = [each for each in garbage.values() if each.store in nodes]
+        now_ms = self._api.expiry_time_ms()
+        due = [each for each in due if not machine.catalogue.stored.is_held(each.name, now_ms)]
         # An upload that still runs would write into its folder again.
         due = [each for each in due if not self._is_replicating(each.reference)]
         # Choose at random, so that a failing node or folder does not block the others.

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from prism_contract.image_names import SHARED, project_of_owner, short_name
 from prism_control.state import archive_handlers
 from prism_control.state.history_handlers import is_in_history
+from prism_control.state.logs import STORE
 from prism_control.state.model import is_pending_or_starting
 from prism_control.state.objects import (
     BeginSave,
@@ -24,7 +25,7 @@ from prism_control.state.objects import (
 )
 from prism_control.state.results import Applied, Leased, RefusalKind, Refused, Result
 from prism_control.state.specs import mounted_by
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, Hold, HoldFolders
 from prism_control.state.tables import Tables
 
 
@@ -161,6 +162,20 @@ def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
 def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
     """Forget garbage folders that were deleted from the object store."""
     tables.catalogue.stored.forget(command.names)
+    return Applied()
+
+
+def hold_folders(tables: Tables, command: HoldFolders) -> Applied:
+    """Keep what the object store has of objects and logs, for a backup of this state."""
+    histories = tables.histories
+    until_ms = tables.now_ms + command.duration_ms
+    logs = []
+    for log in histories.logs.rows.values():
+        if any(it.startswith(STORE) for it in log.places):
+            # Its histories expire in a restored cluster too.
+            expires = log.is_in_use and log.expire_ms and not histories.has_rows_in(log)
+            logs.append(Hold(log.id, min(until_ms, log.expire_ms) if expires else until_ms))
+    tables.catalogue.stored.hold(logs, tables.now_ms, until_ms)
     return Applied()
 
 

@@ -40,7 +40,7 @@ from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, Region
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RegistryLogin, RemoveSecret
 from prism_control.state.specs import Egress, KeptRoom, Pairs, ResourceAmounts, Spec
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, HoldFolders
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
 from prism_control.state.volumes import CreateVolume, RemoveVolume
@@ -515,6 +515,7 @@ Command: TypeAlias = (
     | BeginUpload
     | FinishUpload
     | ForgetFolders
+    | HoldFolders
     | PutNodeGroup
     | RemoveNodeGroup
     | ChangeInstances

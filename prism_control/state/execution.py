@@ -73,7 +73,7 @@ from prism_control.state.secrets import (
     ReencryptSecret,
     RemoveSecret,
 )
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, HoldFolders
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -160,6 +160,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     BeginUpload: catalogue_handlers.begin_upload,
     FinishUpload: catalogue_handlers.finish_upload,
     ForgetFolders: catalogue_handlers.forget_folders,
+    HoldFolders: catalogue_handlers.hold_folders,
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,
     ReencryptSecret: secret_handlers.reencrypt,

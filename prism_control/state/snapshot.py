@@ -39,7 +39,7 @@ from prism_control.state.results import Created, Ok, RequestRow
 from prism_control.state.secrets import RegistryLogin, SecretRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import Spec
-from prism_control.state.stored import Folder, StoredCopy
+from prism_control.state.stored import Folder, Hold, StoredCopy
 from prism_control.state.tokens import AccessState
 from prism_control.state.usage import NodeTotals, UsageRow
 from prism_control.state.volumes import VolumeRow
@@ -98,6 +98,7 @@ class SnapshotView(Struct, frozen=True):
     histories: Sequence[HistoryRow] = ()
     parts: Sequence[PartRow] = ()
     archive_pins: Sequence[ArchivePin] = ()
+    holds: Sequence[Hold] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -153,6 +154,7 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     42: ("histories", HistoryRow),
     43: ("parts", PartRow),
     44: ("archive_pins", ArchivePin),
+    46: ("holds", Hold),
 }
 
 

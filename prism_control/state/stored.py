@@ -2,7 +2,8 @@
 
 A folder has three states, in this order: uploading, referenced by copies, and garbage. It never
 returns to an earlier state, and its name is never used again. So any node can remove garbage at any
-time, however late, and however many nodes write meanwhile.
+time, however late, and however many nodes write meanwhile. A backup holds the folders that it
+needs, also those of logs: they are removed only when the hold has ended.
 
 See `state.commands` before you change a command.
 """
@@ -21,6 +22,8 @@ from prism_contract.image_names import split_owner
 #: Maximum number of garbage folders per owner and store. Each failed upload adds one, so at this
 #: limit the owner's new uploads are refused.
 GARBAGE_MAX: Final = 50_000
+#: The first command version with `HoldFolders`.
+HOLDS_VERSION: Final = 3
 
 
 class Folder(Struct, frozen=True, array_like=True, gc=False):
@@ -60,6 +63,19 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
         return {self.folder.name, *self.needs}
 
 
+class Hold(Struct, frozen=True, array_like=True, gc=False):
+    """Keeps a folder for a backup. The name of a log's folder is the id of the log."""
+
+    name: str
+    until_ms: int
+
+
+class HoldFolders(Struct, frozen=True, array_like=True, gc=False, tag=114):
+    """Keeps all folders that are in use for some time, for a backup. Result: Applied."""
+
+    duration_ms: int
+
+
 class BeginUpload(Struct, frozen=True, array_like=True, gc=False, tag=111):
     """Reserves a new folder for a catalogue row, if the row still exists.
 
@@ -91,12 +107,28 @@ class StoredCopies:
         self.uploads: dict[str, Folder] = {}
         #: By name, the oldest first.
         self.garbage: dict[str, Folder] = {}
+        #: By name. A hold that has ended stays here until the next backup.
+        self.holds: dict[str, Hold] = {}
 
         # Derived.
         #: By store and name: the number of copies that need a folder.
         self._ref_counts = Counter[tuple[str, str]]()
-        #: By store and owner.
+        #: By store and owner: the garbage without a hold. Backups must not cause refusals.
         self._garbage_counts = Counter[tuple[str, str]]()
+
+    def is_held(self, name: str, now_ms: int) -> bool:
+        """Return whether a backup may still need a folder."""
+        return name in self.holds and self.holds[name].until_ms > now_ms
+
+    def hold(self, logs: Iterable[Hold], now_ms: int, until_ms: int) -> None:
+        """Hold the folders of some logs, and those of all copies. No hold becomes shorter."""
+        self.holds = {name: it for name, it in self.holds.items() if it.until_ms > now_ms}
+        for each in (*logs, *(Hold(name, until_ms) for _, name in sorted(self._ref_counts))):
+            if not self.is_held(each.name, each.until_ms):
+                self.holds[each.name] = each
+        self._garbage_counts = Counter(
+            (it.store, it.owner) for it in self.garbage.values() if it.name not in self.holds
+        )
 
     def begin(self, folder: Folder) -> bool:
         """Begin an upload; return False if too much garbage waits."""
@@ -140,7 +172,7 @@ class StoredCopies:
     def forget(self, names: Iterable[str]) -> None:
         """Drop the records of garbage folders that were deleted from their store."""
         for name in names:
-            if (folder := self.garbage.pop(name, None)) is not None:
+            if (folder := self.garbage.pop(name, None)) is not None and name not in self.holds:
                 self._garbage_counts[folder.store, folder.owner] -= 1
 
     def load(
@@ -148,8 +180,10 @@ class StoredCopies:
         copies: Iterable[StoredCopy],
         uploads: Iterable[Folder],
         garbage: Iterable[Folder],
+        holds: Iterable[Hold],
     ) -> None:
         """Fill an empty table."""
+        self.holds = {each.name: each for each in holds}
         for copy in copies:
             self._add(copy)
         self.uploads = {each.reference: each for each in uploads}
@@ -162,4 +196,5 @@ class StoredCopies:
 
     def _discard(self, folder: Folder) -> None:
         self.garbage[folder.name] = folder
-        self._garbage_counts[folder.store, folder.owner] += 1
+        if folder.name not in self.holds:
+            self._garbage_counts[folder.store, folder.owner] += 1

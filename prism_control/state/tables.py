@@ -578,6 +578,7 @@ class Tables:
             stored=tuple(self.catalogue.stored.copies.values()),
             uploads=tuple(self.catalogue.stored.uploads.values()),
             garbage=tuple(self.catalogue.stored.garbage.values()),
+            holds=tuple(self.catalogue.stored.holds.values()),
             logs=tuple(self.histories.logs.rows.values()),
             histories=tuple(self.histories.rows.values()),
             parts=tuple(self.histories.archive.parts.values()),
@@ -593,7 +594,7 @@ class Tables:
         self.usage.load(view.usage, view.node_totals)
         self.catalogue.load(view.saved, view.leases, view.series, view.node_reports)
         self.catalogue.awaited = {each.reference for each in view.awaited}
-        self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
+        self.catalogue.stored.load(view.stored, view.uploads, view.garbage, view.holds)
         for log in view.logs:
             self.histories.logs.put(log)
         self.histories.archive.load(view.parts, view.archive_pins)

@@ -146,6 +146,24 @@ async def test_removed_and_expired_histories_free_their_space_in_a_shared_log(
         wait_for("no logs", lambda: not size_bytes())
 
 
+async def outdate_backup(lab: Cluster, bucket: ObjectStore, ids: list[str]) -> None:
+    """Remove all histories, and wait until the cluster has deleted data that is younger."""
+    control = lab.control
+    for key in ids:
+        control.call("DeleteHistory", sandbox=key)
+    wait_until_archived(control, 0)
+    known = bucket.folders()
+    later = await episode(lab, "echo later > /a")
+    async with lab.prism.create() as sandbox:
+        await sandbox.snapshot("later")
+    wait_for("a stored snapshot", lambda: "object store" in lab.run("snapshot ls"))
+    wait_until_archived(control, 1)
+    added = bucket.folders() - known
+    control.call("DeleteHistory", sandbox=later)
+    lab.run("snapshot rm later")
+    wait_for("what no backup needs is deleted", lambda: not added & bucket.folders())
+
+
 @pytest.mark.parametrize("lost", ["nodes and index", "control nodes too"])
 async def test_the_object_store_brings_back_episodes_with_their_scores(
     tmp_path: Path, lost: str
@@ -164,7 +182,9 @@ async def test_the_object_store_brings_back_episodes_with_their_scores(
             wait_for("an index to lose", (control.data / "history-index").exists)
             lab.run("snapshot rm task")
             lab.run(f"image rm {BASE}")
-            lab.run(f"backup {tmp_path / 'backup'}")
+            assert "kept for 3d" in lab.run(f"backup {tmp_path / 'backup'}")
+            if lost == "control nodes too":
+                await outdate_backup(lab, bucket, ids)
             for name in lab.agents:
                 await remove_node(lab, name)
             control.stop()

@@ -291,7 +291,7 @@ async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
         await sandbox.snapshot("ready")
         wait_until_stored(cluster, BASE, "ready")
         await sandbox.delete()
-        cluster.run(f"backup {backup}")
+        cluster.run(f"backup {backup} --keep 0")
         known = store.folders()
         await (await cluster.prism.create()).snapshot("later")
         wait_until_stored(cluster, "later")

@@ -343,6 +343,8 @@ class LogKeeper:
             return place
         if log.writer in log.stale:
             return ""  # it may still be writing to the store, even if it is LOST
+        if self._api.machine().catalogue.stored.is_held(log.id, self._api.expiry_time_ms()):
+            return ""
         nodes = [
             it for it in ready_nodes(self._api.machine()) if STORE + object_store_of(it) == place
         ]

@@ -14,10 +14,11 @@ _sym_db = _symbol_database.Default()
 
 
 from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
+from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/cluster/v1/cluster.proto\x12\x10prism.cluster.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf1\x01\n\x0b\x43ontrolNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0craft_address\x18\x03 \x01(\t\x12\x13\n\x0b\x61pi_address\x18\x04 \x01(\t\x12/\n\x04role\x18\x05 \x01(\x0e\x32!.prism.cluster.v1.ControlNodeRole\x12\x13\n\x0bmatch_index\x18\x06 \x01(\x03\x12\x35\n\x11last_contact_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\treachable\x18\x08 \x01(\x08\x12\r\n\x05\x65rror\x18\t \x01(\t\"*\n\x11GetClusterRequest\x12\x15\n\rwith_findings\x18\x01 \x01(\x08\"\x15\n\x13WatchClusterRequest\"\xf1\x05\n\x07\x43luster\x12\n\n\x02id\x18\x01 \x01(\t\x12\x17\n\x0f\x63ontrol_node_id\x18\x02 \x01(\t\x12\x19\n\x11\x63ontrol_node_name\x18\x03 \x01(\t\x12\x11\n\tleader_id\x18\x04 \x01(\t\x12\x1a\n\x12leader_api_address\x18\x05 \x01(\t\x12\x0c\n\x04term\x18\x06 \x01(\x03\x12\x12\n\nlast_index\x18\x07 \x01(\x03\x12\x14\n\x0c\x63ommit_index\x18\x08 \x01(\x03\x12\x15\n\rapplied_index\x18\t \x01(\x03\x12\x34\n\rcontrol_nodes\x18\n \x03(\x0b\x32\x1d.prism.cluster.v1.ControlNode\x12\x10\n\x08revision\x18\x0b \x01(\x03\x12;\n\tsandboxes\x18\x0c \x03(\x0b\x32(.prism.cluster.v1.Cluster.SandboxesEntry\x12\x33\n\x05nodes\x18\r \x03(\x0b\x32$.prism.cluster.v1.Cluster.NodesEntry\x12\x0f\n\x07version\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12\x17\n\x0f\x63ommand_version\x18\x10 \x01(\x05\x12/\n\x0bleader_time\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12@\n\x0clist_changes\x18\x12 \x03(\x0b\x32*.prism.cluster.v1.Cluster.ListChangesEntry\x12+\n\x08\x66indings\x18\x13 \x03(\x0b\x32\x19.prism.cluster.v1.Finding\x1a\x30\n\x0eSandboxesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a,\n\nNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x32\n\x10ListChangesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"7\n\x07\x46inding\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0f\n\x07runbook\x18\x03 \x01(\t\".\n\x17ListControlNodesRequest\x12\x13\n\x0b\x66rom_leader\x18\x01 \x01(\x08\"P\n\x18ListControlNodesResponse\x12\x34\n\rcontrol_nodes\x18\x01 \x03(\x0b\x32\x1d.prism.cluster.v1.ControlNode\"-\n\x15\x41\x64\x64\x43ontrolNodeRequest\x12\x14\n\x0craft_address\x18\x01 \x01(\t\"R\n\x18\x44\x65leteControlNodeRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x11\n\tkeep_node\x18\x03 \x01(\x08\"\x1b\n\x19\x44\x65leteControlNodeResponse\"1\n\x19TransferLeadershipRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\"/\n\x1aTransferLeadershipResponse\x12\x11\n\tleader_id\x18\x01 \x01(\t\"\x0f\n\rBackupRequest\"R\n\x0e\x42\x61\x63kupResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x32\n\x08\x63ontents\x18\x02 \x01(\x0b\x32 .prism.cluster.v1.BackupContents\"\x84\x01\n\x0e\x42\x61\x63kupContents\x12\x11\n\tsnapshots\x18\x01 \x01(\x05\x12\x0e\n\x06images\x18\x02 \x01(\x05\x12\x0f\n\x07volumes\x18\x03 \x01(\x05\x12\x12\n\ndata_bytes\x18\x04 \x01(\x03\x12\x11\n\tin_danger\x18\x05 \x01(\x05\x12\x17\n\x0fin_object_store\x18\x06 \x01(\x05*\xb2\x01\n\x0f\x43ontrolNodeRole\x12!\n\x1d\x43ONTROL_NODE_ROLE_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43ONTROL_NODE_ROLE_FOLLOWER\x10\x01\x12\x1f\n\x1b\x43ONTROL_NODE_ROLE_CANDIDATE\x10\x02\x12\x1c\n\x18\x43ONTROL_NODE_ROLE_LEADER\x10\x03\x12\x1d\n\x19\x43ONTROL_NODE_ROLE_LEARNER\x10\x04\x32\x85\x07\n\x0e\x43lusterService\x12\x61\n\nGetCluster\x12#.prism.cluster.v1.GetClusterRequest\x1a\x19.prism.cluster.v1.Cluster\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/cluster\x12m\n\x0cWatchCluster\x12%.prism.cluster.v1.WatchClusterRequest\x1a\x19.prism.cluster.v1.Cluster\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/cluster:watch0\x01\x12\x83\x01\n\x10ListControlNodes\x12).prism.cluster.v1.ListControlNodesRequest\x1a*.prism.cluster.v1.ListControlNodesResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/v1/controlNodes\x12u\n\x0e\x41\x64\x64\x43ontrolNode\x12\'.prism.cluster.v1.AddControlNodeRequest\x1a\x1d.prism.cluster.v1.ControlNode\"\x1b\x82\xd3\xe4\x93\x02\x15\"\x10/v1/controlNodes:\x01*\x12\x95\x01\n\x11\x44\x65leteControlNode\x12*.prism.cluster.v1.DeleteControlNodeRequest\x1a+.prism.cluster.v1.DeleteControlNodeResponse\"\'\x82\xd3\xe4\x93\x02!*\x1f/v1/controlNodes/{control_node}\x12\x9a\x01\n\x12TransferLeadership\x12+.prism.cluster.v1.TransferLeadershipRequest\x1a,.prism.cluster.v1.TransferLeadershipResponse\")\x82\xd3\xe4\x93\x02#\"\x1e/v1/cluster:transferLeadership:\x01*\x12o\n\x06\x42\x61\x63kup\x12\x1f.prism.cluster.v1.BackupRequest\x1a .prism.cluster.v1.BackupResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x12/v1/cluster:backupb\x04\x64\x61ta0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/cluster/v1/cluster.proto\x12\x10prism.cluster.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf1\x01\n\x0b\x43ontrolNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0craft_address\x18\x03 \x01(\t\x12\x13\n\x0b\x61pi_address\x18\x04 \x01(\t\x12/\n\x04role\x18\x05 \x01(\x0e\x32!.prism.cluster.v1.ControlNodeRole\x12\x13\n\x0bmatch_index\x18\x06 \x01(\x03\x12\x35\n\x11last_contact_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\treachable\x18\x08 \x01(\x08\x12\r\n\x05\x65rror\x18\t \x01(\t\"*\n\x11GetClusterRequest\x12\x15\n\rwith_findings\x18\x01 \x01(\x08\"\x15\n\x13WatchClusterRequest\"\xf1\x05\n\x07\x43luster\x12\n\n\x02id\x18\x01 \x01(\t\x12\x17\n\x0f\x63ontrol_node_id\x18\x02 \x01(\t\x12\x19\n\x11\x63ontrol_node_name\x18\x03 \x01(\t\x12\x11\n\tleader_id\x18\x04 \x01(\t\x12\x1a\n\x12leader_api_address\x18\x05 \x01(\t\x12\x0c\n\x04term\x18\x06 \x01(\x03\x12\x12\n\nlast_index\x18\x07 \x01(\x03\x12\x14\n\x0c\x63ommit_index\x18\x08 \x01(\x03\x12\x15\n\rapplied_index\x18\t \x01(\x03\x12\x34\n\rcontrol_nodes\x18\n \x03(\x0b\x32\x1d.prism.cluster.v1.ControlNode\x12\x10\n\x08revision\x18\x0b \x01(\x03\x12;\n\tsandboxes\x18\x0c \x03(\x0b\x32(.prism.cluster.v1.Cluster.SandboxesEntry\x12\x33\n\x05nodes\x18\r \x03(\x0b\x32$.prism.cluster.v1.Cluster.NodesEntry\x12\x0f\n\x07version\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12\x17\n\x0f\x63ommand_version\x18\x10 \x01(\x05\x12/\n\x0bleader_time\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12@\n\x0clist_changes\x18\x12 \x03(\x0b\x32*.prism.cluster.v1.Cluster.ListChangesEntry\x12+\n\x08\x66indings\x18\x13 \x03(\x0b\x32\x19.prism.cluster.v1.Finding\x1a\x30\n\x0eSandboxesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a,\n\nNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x32\n\x10ListChangesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"7\n\x07\x46inding\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0f\n\x07runbook\x18\x03 \x01(\t\".\n\x17ListControlNodesRequest\x12\x13\n\x0b\x66rom_leader\x18\x01 \x01(\x08\"P\n\x18ListControlNodesResponse\x12\x34\n\rcontrol_nodes\x18\x01 \x03(\x0b\x32\x1d.prism.cluster.v1.ControlNode\"-\n\x15\x41\x64\x64\x43ontrolNodeRequest\x12\x14\n\x0craft_address\x18\x01 \x01(\t\"R\n\x18\x44\x65leteControlNodeRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x11\n\tkeep_node\x18\x03 \x01(\x08\"\x1b\n\x19\x44\x65leteControlNodeResponse\"1\n\x19TransferLeadershipRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\"/\n\x1aTransferLeadershipResponse\x12\x11\n\tleader_id\x18\x01 \x01(\t\"8\n\rBackupRequest\x12\'\n\x04keep\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\"R\n\x0e\x42\x61\x63kupResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x32\n\x08\x63ontents\x18\x02 \x01(\x0b\x32 .prism.cluster.v1.BackupContents\"\xad\x01\n\x0e\x42\x61\x63kupContents\x12\x11\n\tsnapshots\x18\x01 \x01(\x05\x12\x0e\n\x06images\x18\x02 \x01(\x05\x12\x0f\n\x07volumes\x18\x03 \x01(\x05\x12\x12\n\ndata_bytes\x18\x04 \x01(\x03\x12\x11\n\tin_danger\x18\x05 \x01(\x05\x12\x17\n\x0fin_object_store\x18\x06 \x01(\x05\x12\'\n\x04keep\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration*\xb2\x01\n\x0f\x43ontrolNodeRole\x12!\n\x1d\x43ONTROL_NODE_ROLE_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43ONTROL_NODE_ROLE_FOLLOWER\x10\x01\x12\x1f\n\x1b\x43ONTROL_NODE_ROLE_CANDIDATE\x10\x02\x12\x1c\n\x18\x43ONTROL_NODE_ROLE_LEADER\x10\x03\x12\x1d\n\x19\x43ONTROL_NODE_ROLE_LEARNER\x10\x04\x32\x85\x07\n\x0e\x43lusterService\x12\x61\n\nGetCluster\x12#.prism.cluster.v1.GetClusterRequest\x1a\x19.prism.cluster.v1.Cluster\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/cluster\x12m\n\x0cWatchCluster\x12%.prism.cluster.v1.WatchClusterRequest\x1a\x19.prism.cluster.v1.Cluster\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/cluster:watch0\x01\x12\x83\x01\n\x10ListControlNodes\x12).prism.cluster.v1.ListControlNodesRequest\x1a*.prism.cluster.v1.ListControlNodesResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/v1/controlNodes\x12u\n\x0e\x41\x64\x64\x43ontrolNode\x12\'.prism.cluster.v1.AddControlNodeRequest\x1a\x1d.prism.cluster.v1.ControlNode\"\x1b\x82\xd3\xe4\x93\x02\x15\"\x10/v1/controlNodes:\x01*\x12\x95\x01\n\x11\x44\x65leteControlNode\x12*.prism.cluster.v1.DeleteControlNodeRequest\x1a+.prism.cluster.v1.DeleteControlNodeResponse\"\'\x82\xd3\xe4\x93\x02!*\x1f/v1/controlNodes/{control_node}\x12\x9a\x01\n\x12TransferLeadership\x12+.prism.cluster.v1.TransferLeadershipRequest\x1a,.prism.cluster.v1.TransferLeadershipResponse\")\x82\xd3\xe4\x93\x02#\"\x1e/v1/cluster:transferLeadership:\x01*\x12o\n\x06\x42\x61\x63kup\x12\x1f.prism.cluster.v1.BackupRequest\x1a .prism.cluster.v1.BackupResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x12/v1/cluster:backupb\x04\x64\x61ta0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,44 +45,44 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CLUSTERSERVICE'].methods_by_name['TransferLeadership']._serialized_options = b'\202\323\344\223\002#\"\036/v1/cluster:transferLeadership:\001*'
   _globals['_CLUSTERSERVICE'].methods_by_name['Backup']._loaded_options = None
   _globals['_CLUSTERSERVICE'].methods_by_name['Backup']._serialized_options = b'\202\323\344\223\002\032\022\022/v1/cluster:backupb\004data'
-  _globals['_CONTROLNODEROLE']._serialized_start=1866
-  _globals['_CONTROLNODEROLE']._serialized_end=2044
-  _globals['_CONTROLNODE']._serialized_start=116
-  _globals['_CONTROLNODE']._serialized_end=357
-  _globals['_GETCLUSTERREQUEST']._serialized_start=359
-  _globals['_GETCLUSTERREQUEST']._serialized_end=401
-  _globals['_WATCHCLUSTERREQUEST']._serialized_start=403
-  _globals['_WATCHCLUSTERREQUEST']._serialized_end=424
-  _globals['_CLUSTER']._serialized_start=427
-  _globals['_CLUSTER']._serialized_end=1180
-  _globals['_CLUSTER_SANDBOXESENTRY']._serialized_start=1034
-  _globals['_CLUSTER_SANDBOXESENTRY']._serialized_end=1082
-  _globals['_CLUSTER_NODESENTRY']._serialized_start=1084
-  _globals['_CLUSTER_NODESENTRY']._serialized_end=1128
-  _globals['_CLUSTER_LISTCHANGESENTRY']._serialized_start=1130
-  _globals['_CLUSTER_LISTCHANGESENTRY']._serialized_end=1180
-  _globals['_FINDING']._serialized_start=1182
-  _globals['_FINDING']._serialized_end=1237
-  _globals['_LISTCONTROLNODESREQUEST']._serialized_start=1239
-  _globals['_LISTCONTROLNODESREQUEST']._serialized_end=1285
-  _globals['_LISTCONTROLNODESRESPONSE']._serialized_start=1287
-  _globals['_LISTCONTROLNODESRESPONSE']._serialized_end=1367
-  _globals['_ADDCONTROLNODEREQUEST']._serialized_start=1369
-  _globals['_ADDCONTROLNODEREQUEST']._serialized_end=1414
-  _globals['_DELETECONTROLNODEREQUEST']._serialized_start=1416
-  _globals['_DELETECONTROLNODEREQUEST']._serialized_end=1498
-  _globals['_DELETECONTROLNODERESPONSE']._serialized_start=1500
-  _globals['_DELETECONTROLNODERESPONSE']._serialized_end=1527
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=1529
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=1578
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=1580
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=1627
-  _globals['_BACKUPREQUEST']._serialized_start=1629
-  _globals['_BACKUPREQUEST']._serialized_end=1644
-  _globals['_BACKUPRESPONSE']._serialized_start=1646
-  _globals['_BACKUPRESPONSE']._serialized_end=1728
-  _globals['_BACKUPCONTENTS']._serialized_start=1731
-  _globals['_BACKUPCONTENTS']._serialized_end=1863
-  _globals['_CLUSTERSERVICE']._serialized_start=2047
-  _globals['_CLUSTERSERVICE']._serialized_end=2948
+  _globals['_CONTROLNODEROLE']._serialized_start=1980
+  _globals['_CONTROLNODEROLE']._serialized_end=2158
+  _globals['_CONTROLNODE']._serialized_start=148
+  _globals['_CONTROLNODE']._serialized_end=389
+  _globals['_GETCLUSTERREQUEST']._serialized_start=391
+  _globals['_GETCLUSTERREQUEST']._serialized_end=433
+  _globals['_WATCHCLUSTERREQUEST']._serialized_start=435
+  _globals['_WATCHCLUSTERREQUEST']._serialized_end=456
+  _globals['_CLUSTER']._serialized_start=459
+  _globals['_CLUSTER']._serialized_end=1212
+  _globals['_CLUSTER_SANDBOXESENTRY']._serialized_start=1066
+  _globals['_CLUSTER_SANDBOXESENTRY']._serialized_end=1114
+  _globals['_CLUSTER_NODESENTRY']._serialized_start=1116
+  _globals['_CLUSTER_NODESENTRY']._serialized_end=1160
+  _globals['_CLUSTER_LISTCHANGESENTRY']._serialized_start=1162
+  _globals['_CLUSTER_LISTCHANGESENTRY']._serialized_end=1212
+  _globals['_FINDING']._serialized_start=1214
+  _globals['_FINDING']._serialized_end=1269
+  _globals['_LISTCONTROLNODESREQUEST']._serialized_start=1271
+  _globals['_LISTCONTROLNODESREQUEST']._serialized_end=1317
+  _globals['_LISTCONTROLNODESRESPONSE']._serialized_start=1319
+  _globals['_LISTCONTROLNODESRESPONSE']._serialized_end=1399
+  _globals['_ADDCONTROLNODEREQUEST']._serialized_start=1401
+  _globals['_ADDCONTROLNODEREQUEST']._serialized_end=1446
+  _globals['_DELETECONTROLNODEREQUEST']._serialized_start=1448
+  _globals['_DELETECONTROLNODEREQUEST']._serialized_end=1530
+  _globals['_DELETECONTROLNODERESPONSE']._serialized_start=1532
+  _globals['_DELETECONTROLNODERESPONSE']._serialized_end=1559
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=1561
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=1610
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=1612
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=1659
+  _globals['_BACKUPREQUEST']._serialized_start=1661
+  _globals['_BACKUPREQUEST']._serialized_end=1717
+  _globals['_BACKUPRESPONSE']._serialized_start=1719
+  _globals['_BACKUPRESPONSE']._serialized_end=1801
+  _globals['_BACKUPCONTENTS']._serialized_start=1804
+  _globals['_BACKUPCONTENTS']._serialized_end=1977
+  _globals['_CLUSTERSERVICE']._serialized_start=2161
+  _globals['_CLUSTERSERVICE']._serialized_end=3062
 # @@protoc_insertion_point(module_scope)

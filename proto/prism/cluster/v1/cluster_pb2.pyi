@@ -5,6 +5,7 @@ The API for the cluster of control nodes, which store the replicated state."""
 
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -530,12 +531,21 @@ class BackupRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    KEEP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keep(self) -> _duration_pb2.Duration:
+        """How long the object store keeps the data that the backup needs, even if it is removed or
+        replaced. The default is 3 days, and the maximum 400 days.
+        """
+
     def __init__(
         self,
+        *,
+        keep: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keep", b"keep"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep", b"keep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -583,6 +593,7 @@ class BackupContents(_message.Message):
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     IN_DANGER_FIELD_NUMBER: _builtins.int
     IN_OBJECT_STORE_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
     snapshots: _builtins.int
     """Number of snapshots."""
     images: _builtins.int
@@ -597,6 +608,12 @@ class BackupContents(_message.Message):
     """Number of snapshots and images that are in the object store. The backup records their
     locations.
     """
+    @_builtins.property
+    def keep(self) -> _duration_pb2.Duration:
+        """How long the object store keeps the data that the backup needs. Not set if it keeps nothing:
+        with a `keep` of 0, or while some control nodes are not upgraded.
+        """
+
     def __init__(
         self,
         *,
@@ -606,10 +623,11 @@ class BackupContents(_message.Message):
         data_bytes: _builtins.int = ...,
         in_danger: _builtins.int = ...,
         in_object_store: _builtins.int = ...,
+        keep: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keep", b"keep"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes", b"data_bytes", "images", b"images", "in_danger", b"in_danger", "in_object_store", b"in_object_store", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes", b"data_bytes", "images", b"images", "in_danger", b"in_danger", "in_object_store", b"in_object_store", "keep", b"keep", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

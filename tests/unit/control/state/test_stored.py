@@ -15,6 +15,7 @@ from prism_control.state.stored import (
     FinishUpload,
     Folder,
     ForgetFolders,
+    HoldFolders,
     StoredCopy,
 )
 from tests.rigs.seeds import seeds
@@ -104,6 +105,25 @@ def test_only_the_latest_upload_of_the_current_row_counts():
     assert not state.finish(image, "of-the-old-image")
     assert not state.begin(image, "late")
     assert state.garbage() == {"of-the-old-leader", "of-the-old-image"}
+
+
+def test_a_backup_holds_only_its_own_folders_and_only_for_its_time(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(stored, "GARBAGE_MAX", 2)
+    state = State()
+    rows = [state.save(f"snapshot://{name}") for name in "abcd"]
+    state.store(rows[0], "a")
+    state.store(rows[1], "b", "a")
+    state.run(HoldFolders(3_600_000), HoldFolders(1))
+    state.store(rows[2], "c", "a")
+    for row in rows[:3]:
+        state.remove(row)
+    state.machine = restored(state.machine)
+    table = state.machine.catalogue.stored
+    assert state.garbage() == {"a", "b", "c"}
+    assert [table.is_held(it, state.now_ms + 60_000) for it in "abc"] == [True, True, False]
+    assert state.begin(rows[3], "d"), "held garbage does not count for the limit"
+    state.run(HoldFolders(7_200_000))
+    assert not table.is_held("a", state.now_ms + 3_600_000), "a later backup does not need it"
 
 
 def test_no_upload_begins_while_too_much_garbage_waits(monkeypatch: pytest.MonkeyPatch):
