@@ -46,6 +46,7 @@ from prism_contract.errors import NodeLockedOutError, PrismError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import CHANNEL_OPTIONS, open_channel
 from prism_contract.rpc.status import from_rpc_error
+from prism_contract.threads import run_in_thread
 from prism_daemon_base import tracing
 from prism_daemon_base.cancellation import raise_if_cancelled
 
@@ -56,6 +57,9 @@ ACCEPT_TIMEOUT_S: Final = 5.0
 #: How long an accepted registration may wait for its welcome. After a change of leader, all agents
 #: register at once. One that gives up loses its place in the queue, and the leader works twice.
 WELCOME_TIMEOUT_S: Final = 60.0
+#: The leader knows that a copy of the data directory is outdated if it is this much older. Each
+#: generation costs a flush of the disk.
+_GENERATION_S: Final = 10.0
 #: The kernel of a frozen leader keeps the connection open. With these pings, the agent closes it
 #: within 9 s, and has time to register with the next leader before the lease expires.
 _PING_OPTIONS: Final = {"grpc.keepalive_time_ms": 4000, "grpc.http2.ping_timeout_ms": 5000}
@@ -168,7 +172,15 @@ class Session:
                 self._sandboxes.use_keeper(self._keeper)
                 group.create_task(self._keeper.run())
             group.create_task(self._lease.watch())
+            group.create_task(self._advance_generations())
             await self._connect_forever()
+
+    async def _advance_generations(self) -> None:
+        """Count only during a session, so that a copy which the leader refuses cannot catch up."""
+        while True:
+            await asyncio.sleep(_GENERATION_S)
+            if self.connected_to:
+                await run_in_thread(self._data.home.advance)
 
     async def _connect_forever(self) -> None:
         attempt = 0
@@ -286,6 +298,7 @@ class Session:
             home_id=self._data.home.id,
             takes_over=self._data.home.takes_over,
             lock_id=self._data.home.lock_id,
+            generation=self._data.home.generation,
             version=__version__,
             images=images.images,
             inventory=images.inventory,
@@ -473,7 +486,10 @@ class Session:
                 raise SessionRefusedError("this node has a new certificate")
             sequence += 1
             heartbeat = agent_pb2.Heartbeat(
-                sequence=sequence, images=self._images.changes(), usage=self._usage.changes()
+                sequence=sequence,
+                images=self._images.changes(),
+                usage=self._usage.changes(),
+                generation=self._data.home.generation,
             )
             heartbeat.MergeFrom(self._load())
             await write(agent_pb2.SessionRequest(heartbeat=heartbeat))

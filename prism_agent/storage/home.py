@@ -60,6 +60,7 @@ class Home:
     Attributes:
         lock_id: Equal for two processes only if they have held the same lock, so that the first one
             has ended. Empty until `enter`.
+        generation: Grows while the node runs, so an older copy has a lower one. 0 until `enter`.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -67,6 +68,7 @@ class Home:
         self._file = directory / "home"
         self._record = _Record(id="")
         self.lock_id = ""
+        self.generation = 0
 
     @property
     def id(self) -> str:
@@ -106,6 +108,10 @@ class Home:
                 f"--take-over --data-dir={self._directory}` once"
             ) from None
         self._record = replace(record, place=place)
+        # Without the file, the leader refuses a node that has had one, and says what to do.
+        with contextlib.suppress(msgspec.MsgspecError, OSError):
+            stored = (self._directory / "generation").read_bytes()
+            self.generation = msgspec.json.decode(stored, type=int)
         held_lock = f"{place.boot_id} {device} {place.lock}"
         self.lock_id = hashlib.sha256(held_lock.encode()).hexdigest()[:32]
         try:
@@ -124,6 +130,13 @@ class Home:
         """
         self._record = _Record(id=secrets.token_hex(8), takes_over=True)
         self._write()
+
+    def advance(self) -> None:
+        """Make all earlier copies of the directory outdated. Blocking. A full disk delays that."""
+        with contextlib.suppress(OSError):
+            following = self.generation + 1
+            write_atomically(self._directory / "generation", b"%d" % following, durable=True)
+            self.generation = following
 
     def confirm(self) -> None:
         """Record that a leader has accepted this home. After a failure, the next call retries."""

@@ -22,6 +22,7 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_control.batching.admission import AdmissionControl
+from prism_control.dispatch.generations import Generations
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.leases import LeaseServer
 from prism_control.dispatch.messages import parse_images, parse_reports, read_vitals, welcome
@@ -51,7 +52,7 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
-from prism_control.state.nodes import Home, copy_problem
+from prism_control.state.nodes import GENERATIONS_VERSION, Home, RecordGenerations, copy_problem
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 from prism_control.state.tokens import TokenTable
@@ -96,6 +97,7 @@ class Dispatcher:
         #: Node id → session.
         self._sessions: dict[str, Session] = {}
         self._pace = NodePace()
+        self._generations = Generations()
 
     # ── Leadership ───────────────────────────────────────────────────────────────────────────
 
@@ -104,6 +106,7 @@ class Dispatcher:
         self._context = context
         self._leadership = secrets.token_hex(8), context.machine.applied_index
         self._dispatch = Dispatch()
+        self._generations = Generations()
 
     def step_down(self, error: PrismError) -> None:
         """End all sessions with an error: this member does not lead any more."""
@@ -158,6 +161,12 @@ class Dispatcher:
             if event.is_cancelled:
                 session.cancelled_moves.append(event.row.id)
             session.wake.notify()
+
+    def due_generations(self) -> RecordGenerations | None:
+        """Return the command that stores the generations which agents have reported, if due."""
+        if self._context is None:
+            return None
+        return self._generations.due(self._context.machine, self._sessions)
 
     def short_nodes(self) -> set[str]:
         """Return the ids of the nodes that have reported a shortage, such as of disk space."""
@@ -288,6 +297,7 @@ class Dispatcher:
             previous.end(WrongStateError(f"node {register.name} has opened another session"))
         heartbeat_ms, lease_ms = context.liveness.intervals(register.node_id)
         inventory.update(register.inventory)
+        has_generations = context.machine.command_version >= GENERATIONS_VERSION
         command = commands.RegisterNode(
             node_id=register.node_id,
             name=register.name,
@@ -304,6 +314,7 @@ class Dispatcher:
             log_key=register.log_key[:32],
             home=Home(register.home_id, register.lock_id),
             takes_over=register.takes_over,
+            generation=register.generation if has_generations else 0,
         )
         async with asyncio.timeout(_REGISTER_TIMEOUT_S):
             result = await context.submit(command, register.ByteSize())
@@ -324,6 +335,10 @@ class Dispatcher:
             takes_over=register.takes_over,
             has_session=node.id in self._sessions,
         )
+        if problem is None and not register.takes_over:
+            problem = self._generations.explain_outdated(
+                node, register.generation, register.address
+            )
         if problem is not None:
             raise WrongStateError(problem)
 
@@ -429,6 +444,7 @@ class Dispatcher:
                 WrongStateError("this node is LOST or has registered again: register again")
             )
             return
+        self._generations.record(node_id, session.incarnation, heartbeat.generation)
         session.shortage = sanitize_agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
         session.used = _sanitize_amounts(heartbeat.used)
         if heartbeat.vitals != session.vitals:

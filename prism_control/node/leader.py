@@ -266,6 +266,7 @@ class LeaderDuties:
                 deadlines.due(self._batcher.clock.now_ms()),
                 drains.due(self._replica.machine, self._batcher.clock.now_ms()),
                 self._next_version(),
+                self._dispatcher.due_generations(),
             ]
             # Propose all of them at once. If the loss of a node had to wait for another proposal,
             # a heartbeat of that node could arrive in between.

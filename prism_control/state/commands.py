@@ -26,7 +26,14 @@ from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
-from prism_control.state.nodes import EMPTY_INVENTORY, NO_HOME, Home, Inventory, RuntimeRow
+from prism_control.state.nodes import (
+    EMPTY_INVENTORY,
+    NO_HOME,
+    Home,
+    Inventory,
+    RecordGenerations,
+    RuntimeRow,
+)
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -261,6 +268,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
         reports: All sandboxes that the agent has. A sandbox that it had acknowledged before, but
             does not list here, becomes LOST with reason NODE_FORGOT.
         takes_over: Whether `home` may replace the home of a LOST node.
+        generation: That of the data directory. It is 0 before command version 3.
     """
 
     node_id: str
@@ -278,6 +286,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     log_key: bytes = b""
     home: Home = NO_HOME
     takes_over: bool = False
+    generation: int = 0
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):
@@ -486,6 +495,7 @@ Command: TypeAlias = (
     | MoveSandboxes
     | RaiseVersion
     | SetNodeImages
+    | RecordGenerations
     | SetRegistryLogin
     | RemoveRegistryLogin
     | PutToken
@@ -558,6 +568,7 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         CancelMove,
         RaiseVersion,
         SetNodeImages,
+        RecordGenerations,
         EndLeases,
         PinSandboxes,
         PinMounts,

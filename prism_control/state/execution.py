@@ -38,6 +38,7 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
     RemoveNodeGroup,
 )
+from prism_control.state.nodes import RecordGenerations
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -118,6 +119,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     commands.MoveSandboxes: node_handlers.move,
     commands.RaiseVersion: node_handlers.raise_version,
     commands.SetNodeImages: node_handlers.set_images,
+    RecordGenerations: node_handlers.record_generations,
     commands.SetRegistryLogin: secret_handlers.set_login,
     commands.RemoveRegistryLogin: secret_handlers.remove_login,
     PutToken: project_handlers.put_token,

@@ -51,6 +51,7 @@ from prism_control.state.nodes import (
     IMAGE_LABEL,
     NodeRow,
     NodeState,
+    RecordGenerations,
     RuntimeRow,
     copy_problem,
 )
@@ -135,6 +136,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             log_key=command.log_key,
             cordoned_by_operator=any(each.cordoned_by_operator for each in earlier_rows),
             home=command.home,
+            generation=command.generation,
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -329,6 +331,15 @@ def set_images(tables: Tables, command: SetNodeImages) -> Applied:
     tables.set_report(node.id, command.inventory, command.gone)
     if labels != node.labels:
         tables.put_node(replace(node, labels=labels))
+    return Applied()
+
+
+def record_generations(tables: Tables, command: RecordGenerations) -> Applied:
+    """Store the generations of data directories. Clients do not see them, so there is no event."""
+    for node_id, incarnation, generation in command.items:
+        node = tables.nodes.get(node_id)
+        if node is not None and node.incarnation == incarnation and generation > node.generation:
+            tables.nodes[node_id] = replace(node, generation=generation)
     return Applied()
 
 

@@ -109,6 +109,18 @@ class Home(Struct, frozen=True, array_like=True, gc=False):
 
 
 NO_HOME: Final = Home()
+#: The first command version with the generations of data directories.
+GENERATIONS_VERSION: Final = 3
+
+
+class RecordGenerations(Struct, frozen=True, array_like=True, gc=False, tag=115):
+    """Raises `NodeRow.generation`. Result: Applied; an old incarnation is ignored.
+
+    Attributes:
+        items: For each node: its id, its incarnation and its generation.
+    """
+
+    items: tuple[tuple[str, str, int], ...]
 
 
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):
@@ -124,6 +136,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         log_key: The public key with which it signs its logs.
         cordoned_by_operator: Whether `CordonNode` has cordoned it, and not only its node group.
         home: Tells its data directory from copies.
+        generation: Its data directory has at least this generation, unless it is an outdated copy.
     """
 
     id: str
@@ -145,6 +158,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     log_key: bytes = b""
     cordoned_by_operator: bool = False
     home: Home = NO_HOME
+    generation: int = 0
 
     @property
     def awaits_uncordon(self) -> bool:

@@ -91,6 +91,25 @@ def test_a_moved_disk_takes_over_its_node_only_after_the_loss(tmp_path: Path) ->
         assert listed(control, "node")["worker"]["address"] == f"{SECOND}:7117"
 
 
+def test_a_disk_that_was_reset_to_a_snapshot_needs_a_take_over(tmp_path: Path) -> None:
+    with machines(tmp_path, ["control", "first"]) as (control, first):
+        control.start("prismd --bootstrap --name=control --agent=false")
+        control.wait_ready(9420)
+        line = f"{invitation(control)} --name=worker --runtime=fake"
+        generation = first.home / "prism-agent-data/generation"
+        agent = first.start(line)
+        wait_for("a generation", generation.exists)
+        agent.terminate()
+        agent.wait(WAIT_S)
+        restarted = first.start(line)
+        first.wait_ready()
+        restarted.terminate()
+        restarted.wait(WAIT_S)
+        generation.unlink()
+        first.start(line)
+        first.wait_for_log("is an outdated copy")
+
+
 @pytest.mark.parametrize("access", ["", "--insecure"])
 def test_one_command_removes_a_control_node_and_its_agent(tmp_path: Path, access: str) -> None:
     names = ["node1", "node2", "node3"]

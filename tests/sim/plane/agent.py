@@ -64,8 +64,16 @@ class _DataDirectory:
     def __init__(self, node_id: str) -> None:
         self.state = NodeState(node_id=node_id)
         self.home = SimpleNamespace(
-            id=f"home-of-{node_id}", takes_over=False, lock_id="", confirm=lambda: None
+            id=f"home-of-{node_id}",
+            takes_over=False,
+            lock_id="",
+            generation=0,
+            confirm=lambda: None,
+            advance=self._advance,
         )
+
+    def _advance(self) -> None:
+        self.home.generation += 1
 
     def read_members(self) -> list[str]:
         return []

@@ -421,6 +421,43 @@ async def test_a_clone_with_equal_hardware_does_not_end_the_session(control: Con
     assert control.run(command).reason == "WRONG_STATE"
 
 
+async def test_an_outdated_copy_does_not_get_a_lost_node(control: Control) -> None:
+    def of_generation(lock_id: str, generation: int) -> agent_pb2.Register:
+        message = from_home(lock_id)
+        message.generation = generation
+        return message
+
+    control.run(commands.RaiseVersion(3))
+    original = Agent(control, of_generation("first", 5))
+    await original.get("welcome")
+    await original.get("assignments")
+    original.send(agent_pb2.SessionRequest(heartbeat={"sequence": 1, "generation": 6}))
+    await original.get("heartbeat_ack")
+    assert control.dispatcher.due_generations() is None
+    original.send(None)
+    await original.task
+    copy = of_generation("second", 5)
+    assert "outdated copy" in (await Agent(control, copy).failure()).message
+
+    # The next leader knows it too.
+    control.run(control.dispatcher.due_generations())
+    control.run(commands.LoseNode(NODE_ID, from_home("first").incarnation, 0))
+    control.dispatcher.close()
+    control.open(4)
+    assert "outdated copy" in (await Agent(control, copy).failure()).message
+    rebooted = Agent(control, of_generation("next boot", 6))
+    await rebooted.get("welcome")
+    rebooted.send(None)
+    await rebooted.task
+
+    control.run(commands.LoseNode(NODE_ID, from_home("next boot").incarnation, 0))
+    copy.MergeFrom(agent_pb2.Register(home_id="new home", takes_over=True))
+    chosen = Agent(control, copy)
+    await chosen.get("welcome")
+    control.dispatcher.close()
+    await chosen.failure()
+
+
 async def test_neither_a_restart_nor_a_reboot_waits_for_the_lease(control: Control) -> None:
     first = Agent(control, from_home("first"))
     await first.get("welcome")

@@ -1036,6 +1036,7 @@ class Register(_message.Message):
     TAKES_OVER_FIELD_NUMBER: _builtins.int
     LOCK_ID_FIELD_NUMBER: _builtins.int
     CONTROL_NODE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -1076,6 +1077,10 @@ class Register(_message.Message):
     """
     control_node: _builtins.str
     """API address of the control node whose prismd has started this agent; empty if none has."""
+    generation: _builtins.int
+    """A counter in the data directory, which grows while the node has a session. The leader refuses
+    a lower one than it has seen, unless `takes_over` is set.
+    """
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -1137,10 +1142,11 @@ class Register(_message.Message):
         takes_over: _builtins.bool = ...,
         lock_id: _builtins.str = ...,
         control_node: _builtins.str = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "control_node", b"control_node", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "home_id", b"home_id", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "lock_id", b"lock_id", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "takes_over", b"takes_over", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "control_node", b"control_node", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "generation", b"generation", "has_private_networks", b"has_private_networks", "home_id", b"home_id", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "lock_id", b"lock_id", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "takes_over", b"takes_over", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1298,6 +1304,7 @@ class Heartbeat(_message.Message):
     SHORTAGE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     VITALS_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the heartbeat, which the acknowledgement repeats."""
     load_per_core: _builtins.float
@@ -1306,6 +1313,8 @@ class Heartbeat(_message.Message):
     """Why the node currently accepts no new sandboxes, such as too little free disk space. Empty if
     it accepts them.
     """
+    generation: _builtins.int
+    """As in Register. It is on the disk already."""
     @_builtins.property
     def used(self) -> _node_pb2.ResourceAmounts:
         """Resources in use on the node."""
@@ -1334,10 +1343,11 @@ class Heartbeat(_message.Message):
         shortage: _builtins.str = ...,
         usage: Global___NodeUsage | None = ...,
         vitals: Global___Vitals | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage", "used", b"used", "vitals", b"vitals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "usage", b"usage", "used", b"used", "vitals", b"vitals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "usage", b"usage", "used", b"used", "vitals", b"vitals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 import os
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -66,3 +67,13 @@ def test_a_clone_of_the_file_system_on_one_machine_has_another_lock(
 
     monkeypatch.setattr(Path, "stat", on_other_device)
     assert enter(tmp_path, "first", {"uuid"}).lock_id != before.lock_id
+
+
+def test_only_a_generation_that_is_on_the_disk_counts(tmp_path: Path) -> None:
+    first = enter(tmp_path, "first", {"uuid"})
+    first.advance()
+    assert enter(tmp_path, "second", {"uuid"}).generation == first.generation == 1
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(home, "write_atomically", Mock(side_effect=OSError("the disk is full")))
+        first.advance()
+    assert first.generation == 1
