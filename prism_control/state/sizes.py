@@ -12,6 +12,9 @@ from prism_control.state.specs import Spec
 ROW_BYTES: Final = 2048
 #: Python's memory overhead for a pair of strings or a range of ports.
 _ITEM_BYTES: Final = 128
+#: The encoding of the fields that `Spec` has gained since command version 2. They do not count,
+#: because members of different releases must get the same size.
+_NEW_FIELDS_BYTES: Final = 1
 
 #: The spec that was measured last, with its size. Successive sandboxes usually share theirs, and
 #: measuring it each time would double the time that a create takes to apply.
@@ -33,4 +36,4 @@ def _measure(spec: Spec) -> int:
         items += len(spec.volumes) + sum(1 + len(use.hosts) for use in spec.secrets)
     if spec.egress is not None:
         items += sum(1 + len(row.ports) for row in (*spec.egress.rules, *spec.egress.names))
-    return len(msgpack.encode(spec)) + items * _ITEM_BYTES
+    return len(msgpack.encode(spec)) - _NEW_FIELDS_BYTES + items * _ITEM_BYTES

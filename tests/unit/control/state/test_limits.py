@@ -9,7 +9,8 @@ from prism_control.state import commands as c
 from prism_control.state import events, project_handlers, requests, tables, volume_handlers
 from prism_control.state.projects import NO_QUOTA, CreateProject, Quota
 from prism_control.state.results import Applied, Ok, RefusalKind
-from prism_control.state.specs import Egress, EgressRow, VolumeMount
+from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import Egress, EgressRow, Spec, VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.rigs.state_builders import MIB, Driver, create, register, restored, with_env
 
@@ -123,3 +124,8 @@ def test_a_refused_gang_leaves_no_new_volume(driver):
     refused = driver.run_one(c.CreateGang(members, create(volumes=mounts).spec, "c"))
     assert refused.kind is RefusalKind.QUOTA_EXCEEDED
     assert [row.name for row in driver.machine.volumes()] == ["c/old"]
+
+
+def test_a_spec_has_the_same_size_as_in_the_released_state_machine():
+    """Otherwise members of two releases would disagree at each limit that counts bytes."""
+    assert spec_bytes(Spec("host", 1, 1, 1, 1)) == 39
