@@ -245,6 +245,13 @@ def _must_leave(row: SandboxRow, report: Report) -> bool:
     return report.reason in _CRASHES and is_restored and is_meant_to_run(row)
 
 
+def _was_drained_before_arrival(row: SandboxRow, report: Report) -> bool:
+    """Return whether the stop of a drain has overtaken the placement, so that it has no files."""
+    # Before KEEPS_FILES_VERSION, only a preemption leads to this state.
+    is_drained = row.state is SandboxState.STOPPING_TO_QUEUE and not row.displaced_by
+    return is_drained and not row.acknowledged and report.reason == "FILES_LOST"
+
+
 def _node_failed_start(row: SandboxRow, report: Report) -> bool:
     """Return whether a start has failed that may succeed on another node."""
     if report.state is not ObservedState.FAILED or not is_pending_or_starting(row):
@@ -392,7 +399,7 @@ def _save_failed(tables: Tables, row: SandboxRow, report: Report) -> None:
 
 def _leave(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     node = f"its node {row.node_name!r}"
-    if row.state is SandboxState.STOPPING_TO_RESCHEDULE:
+    if row.state is SandboxState.STOPPING_TO_RESCHEDULE or _was_drained_before_arrival(row, report):
         text = row.preemption if row.displaced_by else f"{node} was drained"
         leave_node(tables, row, row.reason, text)
     else:
@@ -499,6 +506,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
     ],
     _ReportKind.ENDED: [
         (_must_leave, _leave),
+        (_was_drained_before_arrival, _leave),
         (_node_failed_start, _start_elsewhere),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),

@@ -120,3 +120,12 @@ def test_a_drained_sandbox_moves_again_if_its_new_node_has_no_room_to_start_it()
     driver.run(register("n3", runtimes=WITH_VOLUMES))
     make_move(driver)
     assert driver.sandbox().node_id == "n3"
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("state", "expected"), [("SCHEDULED", "PENDING"), ("READY", "FAILED")])
+def test_a_sandbox_that_its_node_never_got_is_placed_again(way: str, state: str, expected: str):
+    driver = emptied(way, SandboxState[state], OnNodeLoss.RESCHEDULE)
+    # An agent reports this if the first assignment that it gets is a stop.
+    driver.report(ObservedState.FAILED, reason="FILES_LOST")
+    assert driver.sandbox().state.name == expected
