@@ -1,5 +1,7 @@
 """Refuses the writable bind mounts whose changes would not reach their readers."""
 
+from pathlib import Path
+
 from prism_client.compose.model import ComposeError, Project, Service, WritableBind
 
 
@@ -25,7 +27,8 @@ def check_writable_binds(project: Project) -> None:
             if not bind.is_inside:
                 raise _refusal(service, bind, "it is outside of the project")
             for other in project.services:
-                sources = (*other.directories.values(), *(it.source for it in other.writable_binds))
+                files = (it.source for it in other.files if isinstance(it.source, Path))
+                sources = (*other.directories.values(), *files)
                 if other is not service and any(map(bind.source.is_relative_to, sources)):
                     raise _refusal(service, bind, f"the service {other.name} has its own copy")
 

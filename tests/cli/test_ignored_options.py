@@ -177,11 +177,16 @@ def test_prismctl_refuses_a_bind_mount_whose_changes_would_be_lost(tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("first", "second", "why"),
-    [("..:/a", "./b:/b:ro", "is outside"), ("./a/b:/a", "./a:/b:ro", "b has its own copy")],
+    [
+        ("..:/a", "./b:/b:ro", "is outside"),
+        ("./a/b:/a", "./a:/b:ro", "b has its own copy"),
+        ("./log:/a", "./log:/b:ro", "b has its own copy"),
+    ],
 )
 def test_a_bind_mount_that_cannot_be_copied_back_needs_a_choice(
     tmp_path: Path, first: str, second: str, why: str
 ) -> None:
+    (tmp_path / "log").touch()
     services: dict[str, dict[str, Any]] = {
         "a": {"image": "a", "volumes": [first]},
         "b": {"image": "b", "volumes": [second]},
