@@ -36,6 +36,7 @@ from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.layout import (
     create_mount_points,
     image_settings,
+    mount_order,
     secret_settings,
     tree_settings,
 )
@@ -188,8 +189,10 @@ class CgroupRuntime(Runtime):
         """Mount the volumes, and yield the launcher's settings for all mounts and the hardening."""
         spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
         yield from hardening_settings(spec, record.wanted)
+        mounts: list[sandbox_pb2.VolumeMount | sandbox_pb2.Mount | sandbox_pb2.Tmpfs]
+        mounts = [*disks.volumes, *disks.mounts, *spec.tmpfs]
         yield from self._volumes.mount_all(
-            [*disks.volumes, *disks.mounts, *spec.tmpfs],
+            sorted(mounts, key=lambda each: mount_order(each.path)),
             descriptors.add,
             lambda mount: image_settings(disks.mounted[mount.path], mount.subpath, add_layer),
             lambda tmpfs: tmpfs_setting(tmpfs, tmpfs_bytes(limits_with_defaults(spec))),

@@ -14,6 +14,7 @@ from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.errors import StartError
 from prism_agent.linux.mounts import create_mount
 from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
+from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.runtime.base import MOUNT_POINTS
 from prism_contract.limits import SECRET_BYTES_MAX, SECRETS_PER_SANDBOX_MAX
 from prism_contract.names import SECRETS_DIRECTORY
@@ -41,6 +42,14 @@ def create_mount_points(base: Path) -> None:
         os.chown(path, owner, owner)
     # The time 0 tells an image build that this directory is not from the image.
     os.utime(base / "workspace", (0, 0))
+
+
+def mount_order(path: str) -> tuple[bool, str]:
+    """Return the key by which mounts are sorted. A path inside another mount comes after that one.
+
+    The agent's directory comes last, because a mount at the usual link /var/run would hide it.
+    """
+    return f"{path}/".startswith(f"{TRUST_DIRECTORY}/"), path
 
 
 def tree_settings(image: Image, base: Path, add: Callable[[int], int]) -> Iterator[str]:

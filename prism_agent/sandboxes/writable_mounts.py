@@ -11,6 +11,8 @@ from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 #: Further volumes of an image stay read-only. The launcher has room for this many.
 _IMAGE_VOLUMES_MAX: Final = 32
 _PATH_LENGTH_MAX: Final = 1024
+#: The parent of `TRUST_DIRECTORY`, and the link to it that most images have.
+_RUN_PATHS: Final = ("/run", "/var/run")
 
 
 def all_mounts(spec: pb.SandboxSpec, image_volumes: Sequence[str]) -> Sequence[pb.Mount]:
@@ -22,7 +24,7 @@ def all_mounts(spec: pb.SandboxSpec, image_volumes: Sequence[str]) -> Sequence[p
     paths: list[str] = []
     if spec.read_only:
         paths += sorted(set(filter(None, map(_mount_point, image_volumes))))[:_IMAGE_VOLUMES_MAX]
-    if spec.read_only or any(TRUST_DIRECTORY.startswith(f"{it.path}/") for it in spec.tmpfs):
+    if spec.read_only or any(it.path in _RUN_PATHS for it in spec.tmpfs):
         paths.append(TRUST_DIRECTORY)
     if not paths:
         return spec.mounts

@@ -87,7 +87,7 @@ class Volumes:
 
     def mount_all(
         self,
-        mounts: Iterable[sandbox_pb2.VolumeMount | sandbox_pb2.Mount | sandbox_pb2.Tmpfs],
+        mounts: Collection[sandbox_pb2.VolumeMount | sandbox_pb2.Mount | sandbox_pb2.Tmpfs],
         pass_descriptor: Callable[[int], int],
         image_settings: Callable[[sandbox_pb2.Mount], Iterable[str]],
         tmpfs_setting: Callable[[sandbox_pb2.Tmpfs], str],
@@ -97,7 +97,7 @@ class Volumes:
         """Mount the volumes of a sandbox, and yield the launcher's settings for all its mounts.
 
         Args:
-            mounts: The volumes, and its other mounts.
+            mounts: The volumes, and its other mounts, in the order in which to mount them.
             pass_descriptor: Passes a descriptor to the launcher, and returns its number there.
             image_settings: Returns the settings for the mount of an image, without its path.
             tmpfs_setting: The same for a tmpfs.
@@ -106,8 +106,6 @@ class Volumes:
         Raises:
             OSError: A volume cannot be mounted.
         """
-        # A path inside another mount comes after that mount.
-        mounts = sorted(mounts, key=lambda each: each.path)
         if mounts and can_fill:
             flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
             fill_locks = os.open(self._directory.with_name(FILL_LOCKS), flags, 0o600)

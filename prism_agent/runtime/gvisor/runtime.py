@@ -44,7 +44,7 @@ from prism_agent.runtime.gvisor.guest import GvisorGuest
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory
 from prism_agent.runtime.id_ranges import IdRanges
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
-from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
+from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE, mount_order
 from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
 from prism_agent.runtime.process_guest import used_disk_bytes
 from prism_agent.runtime.runtime_state import RuntimeState
@@ -251,7 +251,7 @@ class GvisorRuntime(CgroupRuntime):
                 first_id=RuntimeState(record).uid,
                 shared_memory_bytes=shared_memory_bytes(limits),
                 arguments=self._arguments(record, limits),
-                mounted=tuple(sorted(mounted)),
+                mounted=tuple(sorted(mounted, key=mount_order)),
                 read_only=tuple(read_only),
                 images=tuple(disks.mounted),
                 no_exec=tuple(it.path for it in own.tmpfs if not it.executable),

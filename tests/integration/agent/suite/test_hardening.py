@@ -1,5 +1,6 @@
 """A read-only root, tmpfs mounts, dropped capabilities, ulimits and extra hosts."""
 
+import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.options import SandboxOptions, make_request
@@ -79,6 +80,15 @@ async def test_a_sealed_root_is_read_only_from_the_second_start(
     await agent.sh("sealed", "mount -o remount,rw /")
     assert READ_ONLY in await agent.sh("sealed", "echo > /etc/given")
     assert await agent.sh("sealed", "cat /etc/given") == "given"
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_a_tmpfs_at_the_link_to_run_does_not_hide_the_directory_of_the_agent(
+    control_plane: FakeControlPlane, agent: AgentProcess, read_only: bool
+) -> None:
+    await control_plane.create("web", spec=spec({"read_only": read_only, "tmpfs": ["/var/run"]}))
+    await file_calls.write(agent, "web", "/run/prism/given", b"given")
+    assert await agent.sh("web", "echo 1 > /var/run/a; cat /run/a /run/prism/given") == "1\ngiven"
 
 
 async def test_a_high_limit_of_open_files_gives_all_that_the_sandbox_can_have(
