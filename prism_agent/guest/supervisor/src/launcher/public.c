@@ -10,7 +10,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#include "root.h"
+#include "detached.h"
 
 /* An overlay accesses its layers with the credentials of the process that has mounted it. The host's
  * root is neither the owner nor in the group of any file of an idmapped mount. So without the two

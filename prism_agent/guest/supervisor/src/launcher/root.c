@@ -51,16 +51,6 @@ int add_tree(const char *path)
     return 0;
 }
 
-int clone_mount(const char *path)
-{
-    return open_tree(AT_FDCWD, path, OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_SYMLINK_NOFOLLOW);
-}
-
-int clone_opened(int fd)
-{
-    return open_tree(fd, "", OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_EMPTY_PATH);
-}
-
 int add_layer(int mount_fd)
 {
     if (mount_fd < 0)
@@ -112,22 +102,6 @@ int clone_lowest(const char *path)
     int lowest = trees[0].first_layer + trees[0].layer_count - 1;
     snprintf(copy, sizeof copy, STAGE "/%d%s", lowest, path);
     return clone_mount(copy);
-}
-
-int attach(int mount_fd, int directory, const char *path)
-{
-    int result = move_mount(mount_fd, "", directory, path, MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH);
-    return result != 0 ? result : close(mount_fd);
-}
-
-int map_ids(int mount_fd, int users, bool read_only)
-{
-    struct mount_attr attributes = {
-        .attr_set = MOUNT_ATTR_IDMAP | (read_only ? MOUNT_ATTR_RDONLY : 0),
-        .userns_fd = (unsigned)users};
-    if (users < 0)
-        return 0;
-    return mount_setattr(mount_fd, "", AT_EMPTY_PATH, &attributes, sizeof attributes);
 }
 
 int open_mount_point(const char *path)

@@ -6,6 +6,8 @@
 #include <stdbool.h>
 #include <sys/types.h>
 
+#include "detached.h"
+
 /* The directory in which the file systems are assembled. A tmpfs that only this process sees is
  * mounted over it. */
 #define STAGE "/tmp"
@@ -40,20 +42,10 @@ int open_on_disk(const char *path);
  * is anything else at the path, such as a link, it is replaced by an empty directory. */
 int open_mount_point(const char *path);
 
-/* Return a copy of the mount at a path, or -1. It is not attached to any path. */
-int clone_mount(const char *path);
-/* Like clone_mount(), for an open file or directory. */
-int clone_opened(int fd);
 /* Like clone_mount(), for a path in the lowest layer of the root file system. That layer is not
  * part of the image. */
 int clone_lowest(const char *path);
-/* Attach a mount of clone_mount() at a path below `directory`, and close the descriptor: paths in the
- * sandbox could lead to it through /proc/self/fd. With the path "", cover the directory itself. */
-int attach(int mount_fd, int directory, const char *path);
 int make_directory(const char *path);
-/* Make a mount idmapped, so that it translates between the host's ids and the sandbox's ids.
- * Without a user namespace (-1), do nothing. */
-int map_ids(int mount_fd, int users, bool read_only);
 
 /* Whether make_root_read_only() does anything. Set it before mount_root(). */
 extern bool has_read_only_root;
