@@ -25,7 +25,7 @@ from prism_gateway.rest.calls import Call
 from prism_gateway.rest.routes import read_routes
 from prism_gateway.rest.sockets import SocketCall
 from tests.cli.runners import Run
-from tests.client.test_integrations import load
+from tests.rigs.fakes.frameworks import load
 from tests.rigs.fakes.prism import FakePrism
 
 EXITS = [

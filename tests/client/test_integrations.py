@@ -9,8 +9,8 @@ import subprocess
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
-from unittest.mock import AsyncMock, MagicMock, Mock, patch
+from typing import BinaryIO
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -33,16 +33,11 @@ from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.leases import Leases
 from prism_client.integrations.task_volumes import own_volumes
 from prism_client.sync import event_loop
+from tests.rigs.fakes.frameworks import create_executor, load
 from tests.rigs.fakes.prism import FakePrism
 
 #: The end of a command that could not read the files of its image.
 UNREADABLE = DataUnavailableError(Result(exit_code=135, reason="DATA_UNAVAILABLE"))
-
-
-def load(file: str, framework: Mock, modules: str) -> dict[str, Any]:
-    """Return the globals of an integration, with a stand-in for the modules that it imports."""
-    with patch.dict(sys.modules, dict.fromkeys(modules.split(), framework)):
-        return runpy.run_path(f"{integrations.__path__[0]}/{file}")
 
 
 def test_renewals_that_hang_or_fail_delay_no_other_renewal() -> None:
@@ -114,24 +109,6 @@ def test_annotations_in_the_code_of_an_agent_are_evaluated(monkeypatch: pytest.M
     program = runpy.run_path(f"{integrations.__path__[0]}/smolagents/program.py")
     result = program["Interpreter"]().run("def f(x: int): pass\nf.__annotations__['x'] is int")
     assert result["text"] == "True"
-
-
-def create_executor(sandbox: Mock, framework: Mock) -> Any:
-    """Return an executor of smolagents whose base class is a stand-in."""
-
-    class Base:
-        FINAL_ANSWER_EXCEPTION = "FinalAnswerException"
-        _deserialize_final_answer = framework.deserialize
-
-        def __init__(self, *arguments: Any) -> None:
-            self.additional_imports, self.logger, self.allow_pickle = arguments
-
-    framework.RemotePythonExecutor = Base
-    framework.AgentError = RuntimeError
-    framework.AgentLogger = Mock
-    modules = """PIL PIL.Image smolagents.local_python_executor smolagents.monitoring
-        smolagents.remote_executors smolagents.tools smolagents.utils"""
-    return load("smolagents/executor.py", framework, modules)["PrismExecutor"](sandbox=sandbox)
 
 
 @pytest.mark.parametrize("data", [b"\x89PNG", b"%!PS-Adobe-3.0 EPSF-3.0"])

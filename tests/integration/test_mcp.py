@@ -13,8 +13,8 @@ from mcp.client.stdio import StdioServerParameters, stdio_client
 from mcp_types import ImageContent, TextContent
 
 from prism_client import Sandbox
-from tests.client.test_integrations import create_executor, load
 from tests.rigs import programs
+from tests.rigs.fakes.frameworks import create_executor, load
 from tests.rigs.shared import Project
 from tests.rigs.waiting import until_result, wait_for
 
