@@ -86,9 +86,9 @@ def describe_hardening(spec: pb.SandboxSpec) -> Iterator[str]:
     yield from (f"cap-add {name}" for name in spec.cap_add)
     yield from (f"ulimit {it.name}={it.soft}:{it.hard}" for it in spec.ulimits)
     yield from (f"tmpfs {_describe_tmpfs(it)}" for it in spec.tmpfs)
-    yield from (f"add-host {it.name}:{it.address}" for it in spec.extra_hosts)
-    if spec.limits.shared_memory_bytes:
-        yield f"shm-size {spec.limits.shared_memory_bytes}"
+    yield from (f"extra-host {it.name}:{it.address}" for it in spec.extra_hosts)
+    if spec.limits.shm_size_bytes:
+        yield f"shm-size {spec.limits.shm_size_bytes}"
     if spec.HasField("stop_grace_period"):
         yield f"stop-grace-period {spec.stop_grace_period.ToMilliseconds() / 1000:g}s"
 

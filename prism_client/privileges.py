@@ -5,7 +5,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.hardening import ALL, CAPABILITIES, DEFAULT_CAPABILITIES, capability_name
+from prism_contract.hardening import (
+    ALL_CAPABILITIES,
+    CAPABILITIES,
+    DEFAULT_CAPABILITIES,
+    capability_name,
+)
 from prism_contract.names import shorten
 
 _NO_NEW_PRIVILEGES: Final = re.compile("no-new-privileges(?:[:=](?:(true|1)|(false|0)))?", re.I)
@@ -32,11 +37,11 @@ def read_capabilities(dropped: Iterable[str], added: Iterable[str]) -> tuple[lis
     drop = set(map(capability_name, dropped))
     add = set(map(capability_name, added))
     for field, names in (("cap_drop", drop), ("cap_add", add)):
-        if unknown := names - {ALL, *CAPABILITIES}:
+        if unknown := names - {ALL_CAPABILITIES, *CAPABILITIES}:
             text = f"{field}: {shorten(min(unknown))} is not a capability, such as NET_RAW"
             raise InvalidArgumentError(text, field=field)
-    if ALL in add:  # Docker then drops only the capabilities that are named
-        return sorted(drop - {ALL}), []
+    if ALL_CAPABILITIES in add:  # Docker then drops only the capabilities that are named
+        return sorted(drop - {ALL_CAPABILITIES}), []
     return sorted(drop), sorted(add) if drop else []
 
 

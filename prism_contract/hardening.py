@@ -4,7 +4,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-ALL: Final = "ALL"
+ALL_CAPABILITIES: Final = "ALL"
 #: The capabilities of Linux. The position of each is its number.
 CAPABILITIES: Final = (
     "CHOWN", "DAC_OVERRIDE", "DAC_READ_SEARCH", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID",
@@ -46,6 +46,6 @@ def is_hardened(spec: pb.SandboxSpec) -> bool:
         or spec.ulimits
         or spec.extra_hosts
         or spec.tmpfs
-        or spec.limits.shared_memory_bytes
+        or spec.limits.shm_size_bytes
         or spec.HasField("stop_grace_period")
     )

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.hardening import ALL, capability_name
+from prism_contract.hardening import ALL_CAPABILITIES, capability_name
 from prism_contract.names import NODE_LABEL, shorten
 
 #: Prefix of the labels that make ports public.
@@ -60,7 +60,7 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     spec.tmpfs.extend(mount for mount in original.tmpfs if mount.path not in paths)
     # What the changes drop is gone, even if the original has kept it.
     dropped = set(map(capability_name, changes.cap_drop))
-    spec.cap_add[:] = [it for it in original.cap_add if dropped.isdisjoint((it, ALL))]
+    spec.cap_add[:] = [it for it in original.cap_add if dropped.isdisjoint((it, ALL_CAPABILITIES))]
     names = {host.name for host in changes.extra_hosts}
     spec.ClearField("extra_hosts")
     spec.extra_hosts.extend(host for host in original.extra_hosts if host.name not in names)

@@ -6,7 +6,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.reconciler.model import WantedSandbox
-from prism_contract.hardening import ALL, CAPABILITIES, DEFAULT_CAPABILITIES, ULIMITS
+from prism_contract.hardening import ALL_CAPABILITIES, CAPABILITIES, DEFAULT_CAPABILITIES, ULIMITS
 
 #: The values of `setrlimit` and the masks of capabilities have 64 bits.
 _ALL_BITS: Final = 2**64 - 1
@@ -36,7 +36,9 @@ def restrictions(spec: pb.SandboxSpec) -> str | None:
 
 
 def _mask(names: Sequence[str]) -> int:
-    return _ALL_BITS if ALL in names else sum(1 << CAPABILITIES.index(it) for it in set(names))
+    if ALL_CAPABILITIES in names:
+        return _ALL_BITS
+    return sum(1 << CAPABILITIES.index(it) for it in set(names))
 
 
 def locked_memory_max(spec: pb.SandboxSpec) -> int | None:

@@ -19,13 +19,13 @@ def limits_with_defaults(spec: sandbox_pb2.SandboxSpec) -> sandbox_pb2.Limits:
         disk_bytes=limits.disk_bytes or common_limits.DISK_BYTES_DEFAULT,
         processes_max=limits.processes_max or common_limits.PROCESSES_DEFAULT,
         open_files_max=limits.open_files_max or common_limits.OPEN_FILES_DEFAULT,
-        shared_memory_bytes=limits.shared_memory_bytes,
+        shm_size_bytes=limits.shm_size_bytes,
     )
 
 
 def shared_memory_bytes(limits: sandbox_pb2.Limits) -> int:
     """Return the size of /dev/shm, whose files use the sandbox's memory."""
-    return limits.shared_memory_bytes or tmpfs_bytes(limits)
+    return limits.shm_size_bytes or tmpfs_bytes(limits)
 
 
 def tmpfs_bytes(limits: sandbox_pb2.Limits) -> int:

@@ -25,7 +25,7 @@ def read_hardening(host: Fields, is_privileged: bool) -> pb.SandboxSpec:
                 for it in host.parts("Ulimits")
             ],
             extra_hosts=map(parse_extra_host, host.texts("ExtraHosts")),
-            limits=pb.Limits(shared_memory_bytes=host.get("ShmSize", 0)),
+            limits=pb.Limits(shm_size_bytes=host.get("ShmSize", 0)),
         )
     except (InvalidArgumentError, ValueError) as error:
         raise DockerError(400, str(error)) from None

@@ -228,7 +228,7 @@ _OPTION_OF_FIELD: Final = {
     "limits.output_bytes_per_second": "output_rate",
     "limits.reserved_cpu_millicores": "reserved_cpu",
     "limits.reserved_memory_bytes": "reserved_memory",
-    "limits.shared_memory_bytes": "shm_size",
+    "limits.shm_size_bytes": "shm_size",
     "history_output_bytes": "history_output",
     "network.allow": "allow",
     "network.allow_dns": "allow_dns",
@@ -424,7 +424,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
             output_bytes_per_second=_output_rate(options.get("output_rate")),
             reserved_cpu_millicores=to_millicores("reserved_cpu", options.get("reserved_cpu")),
             reserved_memory_bytes=to_bytes("reserved_memory", options.get("reserved_memory")),
-            shared_memory_bytes=to_bytes("shm_size", options.get("shm_size")),
+            shm_size_bytes=to_bytes("shm_size", options.get("shm_size")),
         ),
         env=check_texts("env", options.get("env")),
         labels={

@@ -230,7 +230,8 @@ main()
 
 @pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])
 def test_an_error_names_a_repeatable_flag_in_the_singular(flag: Flag) -> None:
-    assert with_flag(f"{flag.field}: wrong", is_invalid=True) == f"--{flag.name}: wrong"
+    option = flag.name.replace("_", "-")
+    assert with_flag(f"{flag.field}: wrong", is_invalid=True) == f"--{option}: wrong"
 
 
 @pytest.mark.parametrize(

@@ -382,8 +382,8 @@ class VmRuntime(CgroupRuntime):
         launch.add_image(disks.image)
         launch.add_mounts(list(self._mount_settings(record, disks, descriptors, launch.add_layer)))
         launch.add_secrets(disks.secrets)
-        if limits.shared_memory_bytes:  # a saved machine keeps its size, so it is in the digest
-            launch.guest_settings.append(f"shm={limits.shared_memory_bytes}")
+        if limits.shm_size_bytes:  # a saved machine keeps its size, so it is in the digest
+            launch.guest_settings.append(f"shm={limits.shm_size_bytes}")
         machine = SavedMachine(
             machine=self._machine,
             disk_bytes=hardware.disk_bytes,

@@ -412,12 +412,12 @@ FLAGS: Final = (
         plural="ulimits",
     ),
     Flag(
-        "add_host",
+        "extra_host",
         "spec.extra_hosts",
         Annotated[
             list[str] | None,
             typer.Option(
-                "--add-host",
+                "--extra-host",
                 metavar="NAME:ADDRESS",
                 help="Add a line to /etc/hosts; repeatable.",
             ),
@@ -427,7 +427,7 @@ FLAGS: Final = (
     ),
     Flag(
         "shm_size",
-        "spec.limits.shared_memory_bytes",
+        "spec.limits.shm_size_bytes",
         Annotated[
             int | None, size_option("--shm-size", "Size of /dev/shm.  [default: half of --memory]")
         ],

@@ -29,7 +29,7 @@ def check_hardening(proto: pb.SandboxSpec) -> pb.SandboxSpec:
         read_only=proto.read_only,
         seal=proto.seal,
         no_new_privileges=proto.no_new_privileges,
-        cap_drop=_check_capabilities(proto.cap_drop, "cap_drop", hardening.ALL),
+        cap_drop=_check_capabilities(proto.cap_drop, "cap_drop", hardening.ALL_CAPABILITIES),
         cap_add=_check_capabilities(proto.cap_add, "cap_add"),
         ulimits=_check_ulimits(proto),
         extra_hosts=_check_hosts(proto.extra_hosts),

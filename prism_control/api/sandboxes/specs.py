@@ -48,7 +48,7 @@ _MOUNT_DEPTH_MAX: Final = 32
 #: Directories whose file systems belong to the kernel.
 _KERNEL_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
 #: The limits that no update can change.
-_FIXED_LIMITS: Final = ("open_files_max", "output_bytes_per_second", "shared_memory_bytes")
+_FIXED_LIMITS: Final = ("open_files_max", "output_bytes_per_second", "shm_size_bytes")
 
 
 def check_spec_size(size: int) -> None:
@@ -245,7 +245,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         limits=sandbox_pb2.Limits(
             open_files_max=_limit("open_files_max", proto.limits, limits.OPEN_FILES_DEFAULT),
             output_bytes_per_second=_limit("output_bytes_per_second", proto.limits, 0),
-            shared_memory_bytes=_limit("shared_memory_bytes", proto.limits, 0),
+            shm_size_bytes=_limit("shm_size_bytes", proto.limits, 0),
         ),
         env=names.validate_env(proto.env, "spec.env"),
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
@@ -451,7 +451,7 @@ _RANGES: Final = {
     "output_bytes_per_second": (
         limits.OUTPUT_BYTES_PER_SECOND_MIN, limits.OUTPUT_BYTES_PER_SECOND_MAX
     ),
-    "shared_memory_bytes": (1, limits.MEMORY_BYTES_MAX),
+    "shm_size_bytes": (1, limits.MEMORY_BYTES_MAX),
     # The limit of the same sandbox is the real maximum.
     "reserved_cpu_millicores": (1, limits.CPU_MILLICORES_MAX),
     "reserved_memory_bytes": (1, limits.MEMORY_BYTES_MAX),

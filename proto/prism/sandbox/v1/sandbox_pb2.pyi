@@ -580,7 +580,7 @@ class Limits(_message.Message):
     OUTPUT_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     RESERVED_CPU_MILLICORES_FIELD_NUMBER: _builtins.int
     RESERVED_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
-    SHARED_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    SHM_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     cpu_millicores: _builtins.int
     """CPU time in thousandths of a core. Default: 1,000. Maximum: 256,000."""
     memory_bytes: _builtins.int
@@ -609,7 +609,7 @@ class Limits(_message.Message):
     is enough for an idle sandbox. A node accepts sandboxes as long as it can reserve this memory
     for all of them.
     """
-    shared_memory_bytes: _builtins.int
+    shm_size_bytes: _builtins.int
     """Size of /dev/shm, in bytes. Default: half of `memory_bytes`. It cannot change after the create."""
     def __init__(
         self,
@@ -622,11 +622,11 @@ class Limits(_message.Message):
         output_bytes_per_second: _builtins.int = ...,
         reserved_cpu_millicores: _builtins.int = ...,
         reserved_memory_bytes: _builtins.int = ...,
-        shared_memory_bytes: _builtins.int = ...,
+        shm_size_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_millicores", b"cpu_millicores", "disk_bytes", b"disk_bytes", "memory_bytes", b"memory_bytes", "open_files_max", b"open_files_max", "output_bytes_per_second", b"output_bytes_per_second", "processes_max", b"processes_max", "reserved_cpu_millicores", b"reserved_cpu_millicores", "reserved_memory_bytes", b"reserved_memory_bytes", "shared_memory_bytes", b"shared_memory_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_millicores", b"cpu_millicores", "disk_bytes", b"disk_bytes", "memory_bytes", b"memory_bytes", "open_files_max", b"open_files_max", "output_bytes_per_second", b"output_bytes_per_second", "processes_max", b"processes_max", "reserved_cpu_millicores", b"reserved_cpu_millicores", "reserved_memory_bytes", b"reserved_memory_bytes", "shm_size_bytes", b"shm_size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1343,7 +1343,7 @@ class SandboxSpec(_message.Message):
     """
     read_only: _builtins.bool
     """Commands and file calls cannot change the root filesystem. Volumes, other mounts and the VOLUMEs
-    of the image stay writable. This field, the next eight and `Limits.shared_memory_bytes` need a
+    of the image stay writable. This field, the next eight and `Limits.shm_size_bytes` need a
     runtime with the capability "hardening".
     """
     seal: _builtins.bool

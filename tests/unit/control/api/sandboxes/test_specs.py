@@ -127,7 +127,7 @@ def volumes(*texts: str) -> Spec:
             for name, address in (("a\nb", "10.0.0.1"), ("a", "b"), ("a", "fe80::1%\n"))
         ),
         (Spec(stop_grace_period=seconds(301)), "spec.stop_grace_period"),
-        (limit(shared_memory_bytes=-1), "spec.limits.shared_memory_bytes"),
+        (limit(shm_size_bytes=-1), "spec.limits.shm_size_bytes"),
         (volumes("a:/x", "b:/x/"), "spec.volumes"),
         (volumes(*(f"a:/{number}" for number in range(17))), "spec.volumes"),
         (Spec(labels={f"label-{number}": "x" * 60 for number in range(10_000)}), "spec"),
@@ -234,7 +234,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         Spec(ulimits=[{"name": "core"}]),
         Spec(extra_hosts=[{"name": "a", "address": "10.0.0.1"}]),
         Spec(stop_grace_period=seconds(0)),
-        limit(shared_memory_bytes=1),
+        limit(shm_size_bytes=1),
     ],
     ids=lambda spec: spec.ListFields()[0][0].name,
 )
