@@ -69,15 +69,17 @@ class Hog:
         return ""
 
 
+@pytest.mark.parametrize("memory_bytes", [2 * GIB])
 async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
     small_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
+    # With 50 MiB for the interpreters, the sum is between the agent's threshold (1,459 MiB) and the
+    # kernel's limit (1,536 MiB). So the kernel kills nothing, however late the agent looks.
     sizes = {
-        "important": (200, 5, 32),
-        "reserved": (200, 0, 256),
-        "large": (180, 0, 32),
-        # On a busy machine it has all its memory before the agent looks, and then is the largest.
-        "new": (250, 1, 32),
+        "important": (400, 5, 32),
+        "reserved": (400, 0, 512),
+        "large": (360, 0, 32),
+        "new": (288, 1, 32),
     }
     for name, (size_mib, priority, reserved_mib) in sizes.items():
         hog = await Hog.begin(small_agent, control_plane, name, size_mib, priority, reserved_mib)
