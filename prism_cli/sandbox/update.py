@@ -7,7 +7,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
 from prism_cli.global_options import nothing_to_change
-from prism_cli.option_kinds import cpu_option, size_option, time_option
+from prism_cli.option_kinds import cpu_option, size_option
 from prism_cli.sandbox.lifecycle import change_each
 from prism_cli.sandbox.options import Allow, AllowDns, Name, Names, make_network
 from prism_cli.settings import Settings
@@ -40,7 +40,12 @@ _Processes = Annotated[
 ]
 _Ttl = Annotated[
     float | None,
-    time_option("--ttl", "Remove the sandbox after this time, counted from now, such as 1h30m."),
+    typer.Option(
+        "--ttl",
+        metavar="TIME",
+        parser=quantities.parse_new_ttl,
+        help="Remove the sandbox after this time, counted from now, such as 1h30m, or never.",
+    ),
 ]
 _Label = Annotated[
     list[str] | None,
@@ -63,6 +68,7 @@ _DenyAll = Annotated[
         "prismctl sandbox update web api --cpu 2 --processes 500",
         "prismctl sandbox update web --reserved-memory 1Gi --reserved-cpu 500m",
         "prismctl sandbox update web --ttl 2h",
+        "prismctl sandbox update web --ttl never",
         "prismctl sandbox update web --label team=search --label old=",
         "prismctl sandbox update web --allow 203.0.113.0/24:443 --allow-dns pypi.org",
     ],

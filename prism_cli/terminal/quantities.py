@@ -47,6 +47,16 @@ def parse_positive_duration(text: str) -> float:
     return seconds
 
 
+def parse_new_ttl(text: str) -> float:
+    """Return seconds, or 0 for `never`. The text 0 is refused, because a user could mean "now"."""
+    if text == "never":
+        return 0.0
+    seconds = parse_duration(text)
+    if seconds < 0.001:
+        raise click.BadParameter(f"{shorten(text)} must be at least 1ms, or never")
+    return seconds
+
+
 def parse_since(text: str) -> datetime:
     """Return a point in time from an age (`10m`) or a time (`2025-01-31T12:00:00Z`)."""
     if re.match(r"\d{4}-\d", text, re.ASCII):

@@ -391,6 +391,25 @@ def positive_duration(name: str, duration: float | str | None) -> Duration | Non
     return to_duration(seconds)
 
 
+def new_ttl(ttl: float | str | None) -> Duration | None:
+    """Return the `ttl` of an update, in which "never" removes the time to live; None for None.
+
+    Raises:
+        InvalidArgumentError: It is not above 0. A caller could mean "now" by 0.
+        TypeError: It is neither a number nor text.
+    """
+    if ttl is None:
+        return None
+    if ttl == "never":
+        return Duration()
+    duration = to_duration(max(to_seconds("ttl", ttl), 0))
+    if duration == Duration():
+        raise InvalidArgumentError(
+            f'ttl must be above 0, not {ttl}; to remove it, use "never"', field="ttl"
+        )
+    return duration
+
+
 def to_duration(seconds: float | None) -> Duration | None:
     """Return a protobuf duration; None for None."""
     if seconds is None:

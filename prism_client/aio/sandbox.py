@@ -37,6 +37,7 @@ from prism_client.aio.options import (
     make_request,
     name_option,
     new_request_id,
+    new_ttl,
     positive_duration,
     start_timeout_s,
     to_argv,
@@ -570,7 +571,8 @@ class AsyncSandbox(HintsMixin):
         """Change the settings of a running sandbox. Settings that you omit stay unchanged.
 
         Args:
-            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m".
+            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
+                removes the time to live.
             labels: Labels to set. An empty value removes the label.
             cpu: Limit of CPU time, in cores.
             memory: Limit of memory, in bytes or such as "512Mi".
@@ -602,7 +604,7 @@ class AsyncSandbox(HintsMixin):
             sandbox=self.id,
             request_id=new_request_id(),
             labels=check_texts("labels", labels),
-            ttl=positive_duration("ttl", ttl),
+            ttl=new_ttl(ttl),
             limits=limits if limits.ByteSize() else None,
             network=None
             if allow is None and allow_dns is None

@@ -386,7 +386,8 @@ class Sandbox(HintsMixin):
         """Change the settings of a running sandbox. Settings that you omit stay unchanged.
 
         Args:
-            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m".
+            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
+                removes the time to live.
             labels: Labels to set. An empty value removes the label.
             cpu: Limit of CPU time, in cores.
             memory: Limit of memory, in bytes or such as "512Mi".

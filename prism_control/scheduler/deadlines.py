@@ -42,7 +42,9 @@ class Deadlines:
     def observe(self, events: Sequence[Event]) -> None:
         """Process committed changes of sandboxes."""
         for event in events:
-            if isinstance(event, SandboxChanged) and event.row.expire_ms:
+            if isinstance(event, SandboxChanged) and (
+                event.row.expire_ms or event.row.id in self._due_ms
+            ):
                 self._put(event.row)
         if len(self._heap) > 2 * len(self._due_ms) + EXPIRE_MAX:
             self._heap = [(due_ms, key) for key, due_ms in self._due_ms.items()]

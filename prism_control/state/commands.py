@@ -54,6 +54,8 @@ from prism_control.state.volumes import CreateVolume, RemoveVolume
 
 #: Version of the commands that this release can apply.
 VERSION: Final = 3
+#: The first version with `UpdateSandbox.removes_ttl`.
+REMOVES_TTL_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -344,6 +346,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
         reserved_cpu_millicores: The new CPU reservation; 0 means unchanged.
         reserved_memory_bytes: The same for memory.
         added_egress: Network rules to add to the existing ones; None if there is none.
+        removes_ttl: Whether the sandbox no longer expires. Needs `REMOVES_TTL_VERSION`.
     """
 
     request_id: str
@@ -361,6 +364,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
     reserved_memory_bytes: int = 0
     kept: KeptRoom | None = None
     added_egress: Egress | None = None
+    removes_ttl: bool = False
 
     @property
     def has_limits(self) -> bool:

@@ -54,6 +54,9 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         )
     expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
     spec = replace(row.spec, labels=new_labels)
+    if command.removes_ttl:
+        expire_ms = 0
+        spec = replace(spec, ttl_ms=0)  # otherwise its forks would inherit it
     if command.has_limits:
         spec = resized(spec, command)
         index = tables.project_indexes[row.project]

@@ -33,6 +33,27 @@ async def test_end_of_the_time_to_live_is_named_during_a_command_and_after_it(
         assert failed.value.retry is None
 
 
+async def test_a_sandbox_and_its_forks_outlive_a_time_to_live_that_was_removed(
+    prism: AsyncPrism, project: Project, slack: float
+) -> None:
+    by_cli = await prism.create(ttl="1h")
+    project.run(f"sandbox update {by_cli.id} --ttl never")
+    assert (await by_cli.info()).expire_time is None
+    [fork] = await by_cli.fork(1)
+    assert (await fork.info()).expire_time is None
+
+    kept = await prism.create()
+    await kept.update(ttl=2 * slack)
+    await kept.update(ttl="never")
+    later = await prism.create(ttl=2 * slack)
+    with pytest.raises(PrismError, match="time to live"):
+        await later.exec("sleep 600")
+    await kept.exec("true", check=True)
+    for ambiguous in (0, "0s", 1e-10, -1):
+        with pytest.raises(PrismError, match="never"):
+            await kept.update(ttl=ambiguous)
+
+
 async def test_deletion_by_a_user_is_no_reason_to_repeat(prism: AsyncPrism) -> None:
     sandbox = await prism.create()
     process = await sandbox.start_exec("sleep 600")

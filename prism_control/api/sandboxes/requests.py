@@ -420,6 +420,7 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         sandbox=request.sandbox,
         labels=pairs(names.validate_labels(request.labels, "labels")),
         ttl_ms=specs.parse_new_ttl_ms(request),
+        removes_ttl=specs.removes_ttl(request),
         project=current_project(),
         egress=specs.parse_new_network(request),
         added_egress=parse_added_rules(request),

@@ -35,6 +35,7 @@ from prism_control.api.sandboxes.requests import (
     update_command,
 )
 from prism_control.api.sandboxes.restores import check_restore, restore
+from prism_control.api.sandboxes.specs import removes_ttl
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.batching.rates import WatchRates
 from prism_control.calls import validation
@@ -44,6 +45,7 @@ from prism_control.calls.context import (
     check_project,
     current_project,
     last_with_name,
+    require_version,
     with_cause,
 )
 from prism_control.calls.forward import Context, time_left_s
@@ -54,7 +56,7 @@ from prism_control.data.histories.first_files import protect_creates
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import WatchEventCache, encode_row
 from prism_control.encoding.rows import sandbox_proto
-from prism_control.state.commands import Command, PauseSandbox, StopSandbox
+from prism_control.state.commands import REMOVES_TTL_VERSION, Command, PauseSandbox, StopSandbox
 from prism_control.state.events import SandboxChanged
 from prism_control.state.model import SandboxRow, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
@@ -262,6 +264,12 @@ class SandboxServicer(DataPath):
             known = self._api.machine().sandbox(request.sandbox, current_project())
             check_disk_limit(request, known)
 
+        if removes_ttl(request):
+            refusal = (
+                "ttl: not all control nodes have reported a release that can remove it: finish the "
+                "upgrade first"
+            )
+            await require_version(self._api, REMOVES_TTL_VERSION, time_left_s(context), refusal)
         adds_rules = bool(request.add_allow or request.add_allow_dns)
         if adds_rules and (row := self._api.machine().sandbox(request.sandbox, current_project())):
             # Wait for a start in progress, because it would not apply the new rules.

@@ -82,13 +82,19 @@ def parse_create(request: sandbox_pb2.CreateSandboxRequest) -> tuple[Spec, bytes
     return spec, digest, len(data)
 
 
+def removes_ttl(request: sandbox_pb2.UpdateSandboxRequest) -> bool:
+    """Return whether an update removes the time to live."""
+    return request.HasField("ttl") and not (request.ttl.seconds or request.ttl.nanos)
+
+
 def parse_new_ttl_ms(request: sandbox_pb2.UpdateSandboxRequest) -> int:
-    """Return the time to live of an update; 0 if it does not change.
+    """Return the time to live of an update; 0 if it sets none.
 
     Raises:
         InvalidArgumentError: It is out of range.
     """
-    return _lifetime_ms(request.ttl if request.HasField("ttl") else None, "ttl")
+    is_set = request.HasField("ttl") and not removes_ttl(request)
+    return _lifetime_ms(request.ttl if is_set else None, "ttl")
 
 
 def parse_new_limits(requested: sandbox_pb2.Limits) -> dict[str, int]:

@@ -1154,7 +1154,7 @@ Global___Mount: _TypeAlias = Mount  # noqa: Y015
 @_typing.final
 class SandboxSpec(_message.Message):
     """Desired properties of a sandbox. After the creation only `labels`, `limits` and `network` can
-    change. To change the time at which the sandbox is deleted, set `ttl` in UpdateSandboxRequest.
+    change. To change or remove the time to live, set `ttl` in UpdateSandboxRequest.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2538,7 +2538,9 @@ class UpdateSandboxRequest(_message.Message):
 
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
-        """New time to live: the sandbox is deleted after this time from now."""
+        """New time to live: the sandbox is deleted after this time from now. A duration of 0 removes the
+        time to live, also from the spec, so that the sandbox stays until it is deleted.
+        """
 
     @_builtins.property
     def limits(self) -> Global___Limits:

@@ -17,6 +17,7 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.api.sandboxes.name_holders import free_names
+from prism_control.calls import context
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands as c
 from prism_control.state.model import NO_SUITABLE_NODE, ObservedState, SandboxState
@@ -213,3 +214,22 @@ async def test_a_repeated_update_gets_its_first_answer_after_the_disk_has_grown_
     answer = await leader.sandboxes.UpdateSandbox(first, CALL)
     await leader.sandboxes.UpdateSandbox(second, CALL)
     assert await leader.sandboxes.UpdateSandbox(first, CALL) == answer
+
+
+async def test_a_ttl_is_removed_only_when_all_control_nodes_can_do_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(context, "_VERSION_WAIT_S", 0)
+    leader = Leader()
+    leader.create_in_state(SandboxState.READY, ttl_ms=60_000)
+    removal = pb.UpdateSandboxRequest(sandbox="s1", request_id="a", ttl={})
+    with pytest.raises(WrongStateError, match="finish the upgrade"):
+        await leader.sandboxes.UpdateSandbox(removal, CALL)
+    leader.run(c.RaiseVersion(c.REMOVES_TTL_VERSION))
+    await leader.sandboxes.UpdateSandbox(removal, CALL)
+    assert leader.sandbox().expire_ms == 0
+    # A late retry does not remove a newer TTL.
+    newer = pb.UpdateSandboxRequest(sandbox="s1", ttl={"seconds": 60})
+    await leader.sandboxes.UpdateSandbox(newer, CALL)
+    await leader.sandboxes.UpdateSandbox(removal, CALL)
+    assert leader.sandbox().expire_ms > 0
