@@ -1,8 +1,10 @@
 """Pauses sandboxes at their timeout, for clients that continue them later.
 
-The cluster itself can only delete a sandbox when its TTL ends. So such a sandbox gets a longer TTL,
-and its timeout is stored in a label. Each gateway watches these labels, and the first gateway that
-sees the timeout pauses the sandbox. While no gateway runs, sandboxes run longer.
+The cluster itself can only delete a sandbox when its TTL ends. So the timeout of such a sandbox is
+stored in a label. Each gateway watches these labels, and the first gateway that sees the timeout
+pauses the sandbox. While no gateway runs, sandboxes run longer.
+
+A paused sandbox has a TTL only if its client has chosen a retention period.
 """
 
 import asyncio
@@ -24,7 +26,6 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
 from prism_client.errors import ClientError
 from prism_contract.errors import (
-    InvalidArgumentError,
     NotServedError,
     PrismError,
     QuotaExceededError,
@@ -35,7 +36,8 @@ from prism_gateway.cluster import Cluster, get_sandbox, public_id
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.records import (
     PAUSED_AT_TIMEOUT,
-    RETENTION_DEFAULT_S,
+    Record,
+    awaits_timeout_label,
     end_label,
     read_record,
     retention_label,
@@ -47,8 +49,12 @@ logger = logging.getLogger(__name__)
 TIMEOUT_DEFAULT_S: Final = 300
 #: The shortest time that a caller may ask to keep a paused sandbox, as in E2B.
 _RETENTION_MIN_S: Final = 3600
-#: The longest time for which Prism keeps a paused sandbox.
+#: The longest retention period that a caller may choose. With a timeout, it must fit into a TTL.
 _RETENTION_MAX_S: Final = 365 * 24 * 3600
+#: Release 0.1.0 has given this retention period to paused sandboxes, without a label.
+_UNLABELLED_RETENTION: Final = timedelta(days=30)
+#: The states that E2B calls "paused".
+PAUSED_STATES: Final = (pb.SANDBOX_STATE_PAUSED, pb.SANDBOX_STATE_SAVED, pb.SANDBOX_STATE_STOPPED)
 #: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
 _CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
 #: Maximum number of concurrent pauses.
@@ -64,49 +70,75 @@ _FAILED_PAUSE_REASONS: Final = frozenset(
 
 
 def get_retention(fields: Mapping[str, Any]) -> int:
-    """Return for how many seconds a request wants a paused sandbox to be kept.
+    """Return for how many seconds a request wants a paused sandbox to be kept; 0 means for ever.
 
     Raises:
-        InvalidArgumentError: Prism cannot keep it so long.
+        InvalidArgumentError: The time is out of range.
     """
-    name = "pausedRetentionSeconds"
-    if name in fields and fields[name] is None:
-        raise InvalidArgumentError(
-            f"{name}: a paused sandbox cannot be kept for ever; use up to {_RETENTION_MAX_S} "
-            "seconds, or make a snapshot",
-            field=name,
-        )
-    return get_number(fields, name, _RETENTION_MIN_S, _RETENTION_MAX_S) or RETENTION_DEFAULT_S
+    return get_number(fields, "pausedRetentionSeconds", _RETENTION_MIN_S, _RETENTION_MAX_S) or 0
+
+
+def first_ttl_s(record: Record, timeout_s: int) -> int | None:
+    """Return the TTL of a new sandbox; None if it stays until it is killed."""
+    if not record.pause_s:
+        return timeout_s
+    return min(timeout_s + record.retention_s, TTL_S_MAX) if record.retention_s else None
 
 
 def _retention_of(sandbox: pb.Sandbox) -> timedelta:
     return timedelta(seconds=min(read_record(sandbox.spec.labels).retention_s, _RETENTION_MAX_S))
 
 
+def _deletion_time(sandbox: pb.Sandbox, pause_time: datetime) -> datetime | None:
+    """Return when to delete a sandbox that is paused at a given time; None means never."""
+    retention = _retention_of(sandbox)
+    return pause_time + retention if retention else None
+
+
 async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s: int) -> None:
-    """Change for how long a sandbox is kept while it is paused, also if it is paused now."""
+    """Change for how long a sandbox is kept while it is paused, also if it is paused now.
+
+    0 keeps it for ever. If a paused sandbox had no retention period, the new one begins now.
+    """
     label = retention_label(retention_s)
-    pause_time = to_datetime(sandbox.expire_time) - _retention_of(sandbox)
-    start = max(to_datetime(sandbox.create_time), to_datetime(sandbox.ready_time))
-    # If another API has paused the sandbox, its expiry time is still the end of its timeout.
-    is_retained = sandbox.HasField("expire_time") and pause_time > start - _CLOCK_SKEW_TOLERANCE
-    if sandbox.state == pb.SANDBOX_STATE_READY or not is_retained:
+    is_retained = sandbox.state in PAUSED_STATES
+    pause_time = datetime.now(UTC)
+    if retention_s and sandbox.HasField("expire_time"):
+        old_retention = _retention_of(sandbox) or _UNLABELLED_RETENTION
+        pause_time = min(to_datetime(sandbox.expire_time) - old_retention, pause_time)
+        start = max(to_datetime(sandbox.create_time), to_datetime(sandbox.ready_time))
+        # If another API has paused the sandbox, its expiry time is still the end of its timeout.
+        is_retained = (
+            sandbox.state != pb.SANDBOX_STATE_READY and pause_time > start - _CLOCK_SKEW_TOLERANCE
+        )
+    if not is_retained:
         await AsyncSandbox(connection, sandbox).update(labels=label)
         return
-    await _set_expiration(connection, sandbox, pause_time + timedelta(seconds=retention_s), label)
+    end = pause_time + timedelta(seconds=retention_s) if retention_s else None
+    await _set_expiration(connection, sandbox, end, label)
+
+
+async def _retain(connection: Connection, sandbox: pb.Sandbox) -> None:
+    """Replace the timeout of a sandbox that is paused now by its retention period, if any."""
+    record = read_record(sandbox.spec.labels)
+    labels = None
+    if record.is_e2b and not record.pause_s:
+        labels = awaits_timeout_label(True)
+    elif record.end_s > time.time():
+        # The next run gets a new timeout, not the remainder of the one that a client has set.
+        labels = end_label(0)
+    await _set_expiration(connection, sandbox, _deletion_time(sandbox, datetime.now(UTC)), labels)
 
 
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
-    """Pause a sandbox. It is deleted when its retention period has passed."""
+    """Pause a sandbox. It stays until it is killed, or until its retention period has passed."""
     handle = AsyncSandbox(connection, sandbox)
-    end = datetime.now(UTC) + _retention_of(sandbox)
-    # Extend the TTL before the pause, because it may be about to end. If the sandbox pauses at its
-    # timeout, set the TTL after the pause instead: its TTL is long enough, and `Pauser` would undo
-    # an earlier change.
+    # Change the TTL before the pause, because it may be about to end. If the sandbox pauses at its
+    # timeout, its TTL is long enough, and `Pauser` would undo an earlier change.
     record = read_record(sandbox.spec.labels)
     pauses_at_timeout = bool(record.pause_s)
     if not pauses_at_timeout:
-        await _set_expiration(connection, sandbox, end)
+        await _retain(connection, sandbox)
     to_disk = keeps_memory and sandbox.can_save_memory
     if to_disk and not record.wakes:
         # As in E2B, only `connect` may resume the sandbox.
@@ -116,16 +148,15 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
         await (handle.pause(to_disk=to_disk) if keeps_memory else handle.stop())
     except PrismError as error:
         has_failed = error.reason in _FAILED_PAUSE_REASONS
-        if has_failed and not pauses_at_timeout and (old_end := timeout_end_of(sandbox)):
+        if has_failed and not pauses_at_timeout:
             # If the sandbox keeps running, it must still end at its timeout.
             with suppress(PrismError):
                 if (await get_sandbox(connection, sandbox.id)).state == pb.SANDBOX_STATE_READY:
-                    await _set_expiration(connection, sandbox, old_end)
+                    label = awaits_timeout_label(record.awaits_timeout)
+                    await _set_expiration(connection, sandbox, timeout_end_of(sandbox), label)
         raise
-    if pauses_at_timeout:
-        # The next run gets a new timeout, not the remainder of the one that a client has set.
-        labels = end_label(0) if record.end_s > time.time() else None
-        await _set_expiration(connection, sandbox, end, labels)
+    # This also undoes a timeout that another client has set during the pause.
+    await _retain(connection, sandbox)
 
 
 def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
@@ -141,22 +172,48 @@ def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
 async def set_timeout_deadline(connection: Connection, sandbox: pb.Sandbox, end: datetime) -> None:
     """Change when the timeout of a sandbox ends."""
     if not read_record(sandbox.spec.labels).pause_s:
-        await _set_expiration(connection, sandbox, end)
+        changed = await _set_expiration(connection, sandbox, end, awaits_timeout_label(False))
+        if changed.state in PAUSED_STATES:
+            # Another client has paused it meanwhile, and the timeout would delete it.
+            await _retain(connection, changed)
         return
-    await _set_expiration(
-        connection, sandbox, end + _retention_of(sandbox), end_label(end.timestamp())
-    )
+    deletion = _deletion_time(sandbox, end)
+    await _set_expiration(connection, sandbox, deletion, end_label(end.timestamp()))
 
 
 async def _set_expiration(
-    connection: Connection, sandbox: pb.Sandbox, end: datetime, labels: dict[str, str] | None = None
-) -> None:
-    """Set the expiry time and the labels. The expiry also applies to a paused sandbox."""
-    ttl = to_duration(min(max((end - datetime.now(UTC)).total_seconds(), _TTL_MIN_S), TTL_S_MAX))
-    request = pb.UpdateSandboxRequest(
-        sandbox=sandbox.id, request_id=new_request_id(), ttl=ttl, labels=labels
-    )
-    await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+    connection: Connection,
+    sandbox: pb.Sandbox,
+    end: datetime | None,
+    labels: dict[str, str] | None = None,
+) -> pb.Sandbox:
+    """Set the labels and the expiry time, and return the sandbox. An `end` of None means never."""
+
+    async def update(ttl_s: float | None) -> pb.Sandbox:
+        request = pb.UpdateSandboxRequest(
+            sandbox=sandbox.id, request_id=new_request_id(), ttl=to_duration(ttl_s), labels=labels
+        )
+        updated: pb.Sandbox = await connection.call(
+            lambda stubs: stubs.sandboxes.UpdateSandbox, request
+        )
+        return updated
+
+    if end is not None:
+        left_s = (end - datetime.now(UTC)).total_seconds()
+        return await update(min(max(left_s, _TTL_MIN_S), TTL_S_MAX))
+    try:
+        return await update(0)
+    except PrismError as error:
+        # Release 0.1.0 refuses the field, and later ones wait for the end of the upgrade.
+        if error.field != "ttl" and error.reason != "WRONG_STATE":
+            raise
+    # Control nodes cannot remove a TTL before all are upgraded. A refused pause would let the
+    # timeout delete the sandbox, so it gets the longest TTL. Clients see it as `expiresAt`.
+    if not sandbox.HasField("expire_time"):
+        return await update(None)
+    changed = await update(TTL_S_MAX)
+    logger.warning("sandbox %s expires in a year: finish the upgrade of control nodes", sandbox.id)
+    return changed
 
 
 def _pause_time_of(sandbox: pb.Sandbox) -> datetime | None:
@@ -172,9 +229,8 @@ def _expires_too_early(sandbox: pb.Sandbox, end: datetime) -> bool:
 
     After an automatic resume, the TTL is only the remainder of the retention period.
     """
-    wanted = min(
-        end + _retention_of(sandbox), datetime.now(UTC) + timedelta(seconds=_RETENTION_MAX_S)
-    )
+    latest = datetime.now(UTC) + timedelta(seconds=_RETENTION_MAX_S)
+    wanted = min(_deletion_time(sandbox, end) or latest, latest)
     has_end = sandbox.HasField("expire_time")
     return has_end and to_datetime(sandbox.expire_time) < wanted - _CLOCK_SKEW_TOLERANCE
 
@@ -254,8 +310,7 @@ class Pauser:
                     return
                 if end > datetime.now(UTC):
                     # The watch reports this change, so the sandbox is scheduled again.
-                    deletion = end + _retention_of(current)
-                    await _set_expiration(connection, current, deletion)
+                    await _set_expiration(connection, current, _deletion_time(current, end))
                 else:
                     keeps_memory = read_record(current.spec.labels).keeps_memory
                     await pause(connection, current, keeps_memory=keeps_memory)

@@ -46,8 +46,8 @@ _TIMEOUT: Final = "e2b/timeout"
 _END: Final = "e2b/end"
 #: For how many seconds a paused sandbox is kept, if a client has chosen it.
 _RETENTION: Final = "e2b/retention"
-#: The retention period if no client has chosen one. Prism keeps no sandbox of this API forever.
-RETENTION_DEFAULT_S: Final = 30 * 24 * 3600
+#: A pause has replaced the timeout that deletes the sandbox, and no client has set a new one yet.
+_AWAITS_TIMEOUT: Final = "e2b/awaits-timeout"
 _DROPS_MEMORY: Final = "e2b/drops-memory"
 _SECONDS: Final = re.compile(r"[0-9]{1,11}")
 _RECORD_LABEL: Final = re.compile(r"([a-z]+\.)?e2b/")
@@ -71,7 +71,8 @@ class Record:
         pause_s: Time in seconds after which a running sandbox is paused; 0 means that it is deleted
             then.
         end_s: When to pause it instead, in seconds since 1970. Applies only until the next pause.
-        retention_s: Time in seconds after which a paused sandbox is deleted.
+        retention_s: Time in seconds after which a paused sandbox is deleted; 0 means never.
+        awaits_timeout: Whether it has got no timeout since a pause has removed the last one.
         keeps_memory: Whether its programs continue after the pause.
         wakes: Whether requests wake the sandbox.
         host: The header `Host` that programs get, with ${PORT}; empty means the request's header.
@@ -88,7 +89,8 @@ class Record:
     public_ports: frozenset[int] = frozenset()
     pause_s: int = 0
     end_s: int = 0
-    retention_s: int = RETENTION_DEFAULT_S
+    retention_s: int = 0
+    awaits_timeout: bool = False
     keeps_memory: bool = True
     wakes: bool = False
     host: str = ""
@@ -114,7 +116,7 @@ class Record:
             labels[_PRIVATE] = "true"
         if self.pause_s:
             labels |= {**PAUSED_AT_TIMEOUT, _TIMEOUT: str(self.pause_s)}
-        if self.retention_s != RETENTION_DEFAULT_S:
+        if self.retention_s:
             labels |= retention_label(self.retention_s)
         if not self.keeps_memory:
             labels[_DROPS_MEMORY] = "true"
@@ -164,7 +166,8 @@ def read_record(labels: Mapping[str, str]) -> Record:
         public_ports=public_ports(labels),
         pause_s=_to_seconds(labels.get(_TIMEOUT)) if pauses_at_timeout else 0,
         end_s=_to_seconds(labels.get(_END)),
-        retention_s=_to_seconds(labels.get(_RETENTION)) or RETENTION_DEFAULT_S,
+        retention_s=_to_seconds(labels.get(_RETENTION)),
+        awaits_timeout=_AWAITS_TIMEOUT in labels,
         keeps_memory=_DROPS_MEMORY not in labels,
         wakes=wakes(labels),
         host=_read_host(labels),
@@ -225,8 +228,13 @@ def timeout_labels(timeout_s: int) -> dict[str, str]:
 
 
 def retention_label(retention_s: int) -> dict[str, str]:
-    """Return the label for the time after which a paused sandbox is deleted."""
-    return {_RETENTION: str(retention_s)}
+    """Return the label for the time after which a paused sandbox is deleted; 0 removes it."""
+    return {_RETENTION: str(retention_s or "")}
+
+
+def awaits_timeout_label(awaits: bool) -> dict[str, str]:
+    """Return the label that says whether `connect` must still give a sandbox its timeout."""
+    return {_AWAITS_TIMEOUT: "true" if awaits else ""}
 
 
 def without_record(labels: Mapping[str, str]) -> dict[str, str]:

@@ -31,7 +31,7 @@ from prism_gateway.e2b.fields import (
     request_id_of,
 )
 from prism_gateway.e2b.interpreter.start import prestart_interpreter
-from prism_gateway.e2b.lifecycle import TIMEOUT_DEFAULT_S, get_retention
+from prism_gateway.e2b.lifecycle import TIMEOUT_DEFAULT_S, first_ttl_s, get_retention
 from prism_gateway.e2b.records import Record, read_record, without_record
 from prism_gateway.e2b.settings import INTERPRETER_TEMPLATE, OWN_TEMPLATES, Settings
 from prism_gateway.e2b.templates.names import to_snapshot
@@ -104,7 +104,8 @@ async def create(
         # Its agents run inside, so a repeated command would begin a whole episode again.
         options["repeat_with_network"] = False
     options["volumes"] = volumes = await _find_volumes(connection, fields)
-    options["ttl"] = min(timeout_s + (record.retention_s if record.pause_s else 0), TTL_S_MAX)
+    if ttl_s := first_ttl_s(record, timeout_s):
+        options["ttl"] = ttl_s
     request, _ = await new_request(connection, image, options)
     request.request_id = request_id_of(headers)
     request.spec.ClearField("network")

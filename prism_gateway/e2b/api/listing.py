@@ -20,8 +20,9 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 from prism_contract.numerals import parse_integer
 from prism_daemon_base import loop_turns
-from prism_gateway.e2b.api.shapes import PAUSED_STATES, template_of
+from prism_gateway.e2b.api.shapes import template_of
 from prism_gateway.e2b.fields import parse_limit
+from prism_gateway.e2b.lifecycle import PAUSED_STATES
 from prism_gateway.e2b.records import CREATED_BY_E2B, metadata_labels, read_record
 from prism_gateway.e2b.settings import Settings
 

@@ -32,7 +32,7 @@ from prism_gateway.cluster import (
 from prism_gateway.e2b.api import listing, measures
 from prism_gateway.e2b.api.creation import create
 from prism_gateway.e2b.api.network import change_network, make_network
-from prism_gateway.e2b.api.shapes import PAUSED_STATES, describe, describe_access
+from prism_gateway.e2b.api.shapes import describe, describe_access
 from prism_gateway.e2b.fields import (
     charge,
     get_flag,
@@ -43,14 +43,16 @@ from prism_gateway.e2b.fields import (
     route,
 )
 from prism_gateway.e2b.lifecycle import (
+    PAUSED_STATES,
     TIMEOUT_DEFAULT_S,
+    first_ttl_s,
     get_retention,
     pause,
     set_retention,
     set_timeout_deadline,
     timeout_end_of,
 )
-from prism_gateway.e2b.records import read_record, timeout_labels
+from prism_gateway.e2b.records import awaits_timeout_label, read_record, timeout_labels
 from prism_gateway.e2b.schema import NOT_OFFERED
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.templates.builds import Builds
@@ -177,7 +179,8 @@ class SandboxApi:
                 is_enough=lambda it: not _is_pausing(it),
             )
             sandbox = await get_after_move(connection, sandbox.id)
-        if auto_pause not in (None, bool(read_record(sandbox.spec.labels).pause_s)):
+        record = read_record(sandbox.spec.labels)
+        if auto_pause not in (None, bool(record.pause_s)):
             raise InvalidArgumentError(
                 "autoPause: cannot change; choose it when you create a sandbox", field="autoPause"
             )
@@ -204,7 +207,8 @@ class SandboxApi:
                 await handle.stop()
             await handle.start()
         end = datetime.now(UTC) + timedelta(seconds=timeout_s)
-        if not is_running or (timeout_end_of(sandbox) or end) < end:
+        # An earlier attempt may have resumed the sandbox, and then failed.
+        if not is_running or record.awaits_timeout or (timeout_end_of(sandbox) or end) < end:
             await set_timeout_deadline(connection, sandbox, end)
         return JSONResponse(
             await describe_access(connection, sandbox, self._settings), 200 if is_running else 201
@@ -219,7 +223,7 @@ class SandboxApi:
         sandbox = await get_sandbox(connection, request.path_params["id"])
         is_paused = sandbox.state in PAUSED_STATES or _is_pausing(sandbox)
         if is_paused and not read_record(sandbox.spec.labels).pause_s:
-            # The timeout would replace the retention period, and delete the paused sandbox.
+            # The timeout would delete the paused sandbox.
             raise not_running(sandbox)
         await set_timeout_deadline(
             connection, sandbox, datetime.now(UTC) + timedelta(seconds=timeout_s)
@@ -271,10 +275,13 @@ class SandboxApi:
         count = get_number(fields, "count", 1, _FORKS_MAX) or 1
         timeout_s = get_number(fields, "timeout", 1, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        options: SandboxOptions = {"ttl": timeout_s}
-        if (record := read_record(sandbox.spec.labels)).pause_s:
-            ttl_s = min(timeout_s + record.retention_s, TTL_S_MAX)
-            options = {"ttl": ttl_s, "labels": timeout_labels(timeout_s)}
+        record = read_record(sandbox.spec.labels)
+        ttl_s = first_ttl_s(record, timeout_s)
+        options: SandboxOptions = {"ttl": ttl_s} if ttl_s else {"reset": ["ttl"]}
+        if record.pause_s:
+            options["labels"] = timeout_labels(timeout_s)
+        elif record.awaits_timeout:
+            options["reset"] = [f"labels.{key}" for key in awaits_timeout_label(True)]
         fork_request = make_request(HOST_IMAGE, options)
         fork_request.request_id = request_id_of(request.headers)
         # Copy the history setting even if it is empty, so that no default applies.

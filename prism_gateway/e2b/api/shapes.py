@@ -11,7 +11,7 @@ from prism_contract.limits import MIB
 from prism_gateway.cluster import public_id
 from prism_gateway.e2b.api.network import describe_network
 from prism_gateway.e2b.fields import format_time
-from prism_gateway.e2b.lifecycle import timeout_end_of
+from prism_gateway.e2b.lifecycle import PAUSED_STATES, timeout_end_of
 from prism_gateway.e2b.records import read_record
 from prism_gateway.e2b.settings import ENVD_VERSION, Settings
 
@@ -21,7 +21,6 @@ _PAUSE_MODES: Final = {
     pb.SANDBOX_STATE_SAVED: "full",
     pb.SANDBOX_STATE_STOPPED: "filesystem",
 }
-PAUSED_STATES: Final = tuple(_PAUSE_MODES)
 TEMPLATE_DEFAULT: Final = "base"
 #: The lifetime that is reported for a sandbox that never expires. E2B's SDKs need an end time.
 _FOREVER: Final = timedelta(days=36_500)
@@ -69,7 +68,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
             "autoResume": record.wakes,
             "onTimeout": "pause" if record.pause_s else "kill",
         },
-        "pausedRetentionSeconds": record.retention_s,
+        "pausedRetentionSeconds": record.retention_s or None,
         "expiresAt": format_time(to_datetime(sandbox.expire_time)) if expires else None,
         **({"pauseMode": _PAUSE_MODES[sandbox.state]} if is_paused else {}),
         "volumeMounts": [{"name": each.name, "path": each.path} for each in sandbox.spec.volumes],

@@ -8,7 +8,7 @@ import struct
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -64,11 +64,45 @@ def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
 
     wait_for("the pause", is_paused)
     assert gateway.request("GET", "/health", headers=sandbox.headers()).status == 502
+    assert gateway.api("GET", path).json["expiresAt"] is None
     assert gateway.api("GET", path).json["lifecycle"] == {"autoResume": True, "onTimeout": "pause"}
     assert sandbox.run("echo $((6 * 7))") == (0, "42\n")
     assert not is_paused()
     assert gateway.api("POST", f"{path}/timeout", {"timeout": 0}).status == 204
     wait_for("the second pause", is_paused)
+
+
+@pytest.mark.parametrize("pauses_at_timeout", [False, True])
+def test_a_paused_sandbox_stays_until_it_is_killed_and_connect_sets_a_timeout(
+    pauses_at_timeout: bool, gateway_project: Project, gateway: GatewayClient
+) -> None:
+    sandbox = gateway.create(timeout=600, autoPause=pauses_at_timeout)
+    path = f"/sandboxes/{sandbox.id}"
+
+    def hours_until(field: str, path: str = path) -> int | None:
+        end = gateway.api("GET", path).json[field]
+        return end and round((datetime.fromisoformat(end) - datetime.now(UTC)) / timedelta(hours=1))
+
+    assert gateway.api("POST", f"{path}/pause", {"memory": False}).status == 204
+    assert hours_until("expiresAt") is None
+    assert gateway.api("GET", path).json["pausedRetentionSeconds"] is None
+    for seconds, hours in ((7200, 2), (None, None)):
+        retention = {"pausedRetentionSeconds": seconds}
+        assert gateway.api("PUT", f"{path}/paused-retention", retention).status == 204
+        assert hours_until("expiresAt") == hours
+    [fork] = gateway.api("POST", f"{path}/fork", {"timeout": 7200}).json
+    fork_path = f"/sandboxes/{fork['sandbox']['sandboxID']}"
+    assert gateway.api("POST", f"{fork_path}/connect", {"timeout": 60}).status == 200
+    assert hours_until("endAt", fork_path) == 2
+
+    # This is what a connect leaves that fails after the start. Its retry sets the timeout.
+    with Prism(gateway_project.api) as prism:
+        prism.connect(sandbox.id).start()
+    for timeout_s in (3600, 60):
+        assert gateway.api("POST", f"{path}/connect", {"timeout": timeout_s}).status == 200
+        assert hours_until("endAt") == 1
+    for each in (path, fork_path):
+        assert gateway.api("DELETE", each).status == 204
 
 
 @needs.cgroups
@@ -103,7 +137,7 @@ def test_a_field_that_prism_would_ignore_is_refused(
         "'later'": {"later": False},
         "network.exposeLocalhostPorts": {"network": {"exposeLocalhostPorts": False}},
         "volumeMounts.'readOnly'": {"volumeMounts": [{"name": "a", "readOnly": True}]},
-        "pausedRetentionSeconds": {"pausedRetentionSeconds": None},
+        "pausedRetentionSeconds": {"pausedRetentionSeconds": 1},
     }
     for name, fields in refused.items():
         answer = gateway.api("POST", "/v2/sandboxes", fields)

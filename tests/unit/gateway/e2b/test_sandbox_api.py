@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -18,7 +19,9 @@ from prism_contract.errors import (
     PrismError,
     QuotaExceededError,
     TooManyCallsError,
+    WrongStateError,
 )
+from prism_contract.limits import TTL_S_MAX
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b import lifecycle
 from prism_gateway.e2b.api import listing, network, service
@@ -200,7 +203,36 @@ async def test_a_sandbox_that_runs_after_a_failed_pause_keeps_its_timeout(
     connection = AsyncMock()
     with pytest.raises(type(error)):
         await lifecycle.pause(connection, sandbox, keeps_memory=True)
-    assert (connection.call.call_args.args[1].ttl.seconds <= 60) == keeps_timeout
+    assert (0 < connection.call.call_args.args[1].ttl.seconds <= 60) == keeps_timeout
+
+
+async def test_a_timeout_that_arrives_after_a_pause_is_removed_again() -> None:
+    connection = Mock(call=AsyncMock(return_value=pb.Sandbox(state=pb.SANDBOX_STATE_PAUSED)))
+    running = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
+    await lifecycle.set_timeout_deadline(connection, running, datetime.now(UTC))
+    request = connection.call.call_args.args[1]
+    assert request.HasField("ttl")
+    assert request.ttl.ToNanoseconds() == 0
+
+
+@pytest.mark.parametrize(
+    "refusal", [InvalidArgumentError("too short", field="ttl"), WrongStateError("upgrade first")]
+)
+async def test_a_pause_during_an_upgrade_gives_the_longest_ttl(
+    refusal: PrismError, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
+    sandbox.expire_time.GetCurrentTime()
+
+    def update(_: object, request: pb.UpdateSandboxRequest) -> pb.Sandbox:
+        if not request.ttl.seconds:
+            raise refusal
+        return sandbox
+
+    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
+    connection = Mock(call=AsyncMock(side_effect=update))
+    await lifecycle.pause(connection, sandbox, keeps_memory=True)
+    assert connection.call.call_args.args[1].ttl.seconds == TTL_S_MAX
 
 
 async def test_a_refused_connect_keeps_the_saved_programs(monkeypatch: pytest.MonkeyPatch) -> None:
