@@ -84,9 +84,12 @@ def describe_hardening(spec: pb.SandboxSpec) -> Iterator[str]:
         yield "no-new-privileges"
     yield from (f"cap-drop {name}" for name in spec.cap_drop)
     yield from (f"cap-add {name}" for name in spec.cap_add)
-    yield from (f"ulimit {it.name}={it.soft}:{it.hard}" for it in spec.ulimits)
+    for it in spec.ulimits:
+        yield f"ulimit {it.name}={it.soft}:{it.hard}{' or less' if it.or_less else ''}"
     yield from (f"tmpfs {_describe_tmpfs(it)}" for it in spec.tmpfs)
     yield from (f"extra-host {it.name}:{it.address}" for it in spec.extra_hosts)
+    if spec.hostname:
+        yield f"hostname {spec.hostname}"
     if spec.limits.shm_size_bytes:
         yield f"shm-size {spec.limits.shm_size_bytes}"
     if spec.HasField("stop_grace_period"):

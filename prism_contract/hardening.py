@@ -1,5 +1,7 @@
 """The options that harden and tune a sandbox as Docker's do: their names and limits."""
 
+import posixpath
+from collections.abc import Iterable
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -28,6 +30,8 @@ ULIMITS: Final = (
 UNLIMITED: Final = -1
 #: The launcher gets all settings of a sandbox in one message of 128 KiB.
 EXTRA_HOSTS_MAX: Final = 64
+#: The kernel takes no longer host name.
+HOSTNAME_LENGTH_MAX: Final = 64
 #: Each sandbox has its own users and groups up to this id, in each runtime.
 TMPFS_OWNER_MAX: Final = 65_535
 
@@ -35,6 +39,14 @@ TMPFS_OWNER_MAX: Final = 65_535
 def capability_name(text: str) -> str:
     """Return a capability's name as in `CAPABILITIES`. Docker also takes "cap_chown"."""
     return text.upper().removeprefix("CAP_")
+
+
+def find_hidden_hosts(spec: pb.SandboxSpec, mount_paths: Iterable[str]) -> str | None:
+    """Return an error message if one of these mounts would hide the spec's `extra_hosts`."""
+    for path in mount_paths if spec.extra_hosts else ():
+        if posixpath.normpath(path).lstrip("/") in ("etc", "etc/hosts"):
+            return f"the mount at {path} would hide these lines: add them to its own file `hosts`"
+    return None
 
 
 def is_hardened(spec: pb.SandboxSpec) -> bool:
@@ -45,6 +57,7 @@ def is_hardened(spec: pb.SandboxSpec) -> bool:
         or spec.no_new_privileges
         or spec.ulimits
         or spec.extra_hosts
+        or spec.hostname
         or spec.tmpfs
         or spec.limits.shm_size_bytes
         or spec.HasField("stop_grace_period")

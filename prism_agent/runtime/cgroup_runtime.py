@@ -30,7 +30,7 @@ from prism_agent.network.egress import RESOLV_CONF, namespace_path
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest
-from prism_agent.runtime.hardening import hardening_settings, tmpfs_setting
+from prism_agent.runtime.hardening import hardening_settings, hostname, tmpfs_setting
 from prism_agent.runtime.id_ranges import IdRanges, OnlyRange
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.layout import (
@@ -48,6 +48,7 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
+from prism_contract.hardening import find_hidden_hosts
 from prism_contract.names import HOST_IMAGE, generate_id
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
@@ -174,8 +175,8 @@ class CgroupRuntime(Runtime):
 
     def _name_settings(self, record: Record) -> Iterator[str]:
         """Yield the settings for the host name. A restorable sandbox keeps its edits of /etc."""
-        yield f"hostname={record.wanted.name or record.sandbox_id}"
         spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+        yield f"hostname={hostname(spec, record.wanted)}"
         if spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE:
             yield "keep-names=1"
 
@@ -191,6 +192,9 @@ class CgroupRuntime(Runtime):
         yield from hardening_settings(spec, record.wanted)
         mounts: list[sandbox_pb2.VolumeMount | sandbox_pb2.Mount | sandbox_pb2.Tmpfs]
         mounts = [*disks.volumes, *disks.mounts, *spec.tmpfs]
+        # The control plane does not know the volumes of the image.
+        if hidden := find_hidden_hosts(spec, (each.path for each in mounts)):
+            raise StartError(f"extra_hosts: {hidden}")
         yield from self._volumes.mount_all(
             sorted(mounts, key=lambda each: mount_order(each.path)),
             descriptors.add,

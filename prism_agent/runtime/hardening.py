@@ -21,6 +21,11 @@ def has_read_only_root(spec: pb.SandboxSpec, wanted: WantedSandbox) -> bool:
     return spec.read_only and not (spec.seal and wanted.epoch == 1)
 
 
+def hostname(spec: pb.SandboxSpec, wanted: WantedSandbox) -> str:
+    """Return the host name of a sandbox."""
+    return spec.hostname or wanted.name or wanted.sandbox_id
+
+
 def restrictions(spec: pb.SandboxSpec) -> str | None:
     """Return the text for `guest/supervisor/src/restrictions.h`; None if there are none."""
     if not (spec.cap_drop or spec.no_new_privileges or spec.ulimits or spec.read_only):
@@ -32,6 +37,7 @@ def restrictions(spec: pb.SandboxSpec) -> str | None:
     numbers = [_ALL_BITS & ~kept, int(spec.no_new_privileges)]
     for each in spec.ulimits:
         numbers += (ULIMITS.index(each.name), each.soft & _ALL_BITS, each.hard & _ALL_BITS)
+        numbers.append(int(each.or_less))
     return " ".join(map(str, numbers))
 
 
@@ -52,6 +58,8 @@ def hardening_settings(spec: pb.SandboxSpec, wanted: WantedSandbox) -> Iterator[
         yield "read-only=1"
     if spec.extra_hosts:
         yield "hosts=" + "".join(f"{it.address}\t{it.name}\n" for it in spec.extra_hosts)
+    if spec.hostname.lower() in spec.network.private.hostnames:
+        yield "hostname-in-dns=1"
     if text := restrictions(spec):
         yield f"restrictions={text}"
 

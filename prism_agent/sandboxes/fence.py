@@ -26,7 +26,7 @@ _ISOLATED_FIELDS: Final = frozenset(
         "mounts", "secrets", "on_preemption", "privileged", "without_memory", "history", "parent",
         "history_output_bytes", "mark_port", "repeat_with_network", "reset", "on_idle",
         "read_only", "seal", "tmpfs", "cap_drop", "cap_add", "no_new_privileges", "ulimits",
-        "extra_hosts", "stop_grace_period",
+        "extra_hosts", "hostname", "stop_grace_period",
     }
 )  # fmt: skip
 

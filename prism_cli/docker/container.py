@@ -18,6 +18,7 @@ from prism_cli.docker import start_errors
 from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.box import Box
 from prism_cli.docker.events import Events, Signal
+from prism_cli.docker.hardening import relax_fixed_ulimits
 from prism_cli.docker.health import Health
 from prism_cli.docker.http import DockerError, refuse, status_of
 from prism_cli.docker.networks import Network, Networks
@@ -234,6 +235,7 @@ class Container:
         spec.image = self._reference
         spec.env["HOSTNAME"] = self.settings.config["Hostname"] or request.name
         spec.MergeFrom(self.settings.spec)
+        relax_fixed_ulimits(spec, self.name)
         for mount in spec.mounts:
             mount.no_copy |= mount.path in self.volumes and self.volumes[mount.path].has_files
         if all(each.is_internal for each in self.networks):

@@ -1,5 +1,7 @@
 """Translates Docker's settings that harden a container into those of its sandbox."""
 
+from typing import Final
+
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.http import DockerError
@@ -7,6 +9,10 @@ from prism_cli.docker.values import Fields
 from prism_client.hardening import parse_extra_host, parse_tmpfs
 from prism_client.privileges import read_capabilities, read_security_options
 from prism_contract.errors import InvalidArgumentError
+
+#: How OpenHands names its containers, and the limit that it asks for in each of them.
+_OPENHANDS_PREFIX: Final = "agent-server-"
+_OPENHANDS_ULIMIT: Final = pb.Ulimit(name="nofile", soft=65_536, hard=65_536)
 
 
 def read_hardening(host: Fields, is_privileged: bool) -> pb.SandboxSpec:
@@ -29,6 +35,13 @@ def read_hardening(host: Fields, is_privileged: bool) -> pb.SandboxSpec:
         )
     except (InvalidArgumentError, ValueError) as error:
         raise DockerError(400, str(error)) from None
+
+
+def relax_fixed_ulimits(spec: pb.SandboxSpec, container_name: str) -> None:
+    """Let OpenHands start on a node that allows fewer files. Its users cannot change its ulimit."""
+    for each in spec.ulimits:
+        if each == _OPENHANDS_ULIMIT and container_name.startswith(_OPENHANDS_PREFIX):
+            each.or_less = True
 
 
 def read_tmpfs(target: str, options: str) -> pb.Tmpfs:

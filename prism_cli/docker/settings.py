@@ -199,12 +199,11 @@ class ContainerSettings:
         self.ports = self._read_ports(host)
         self.networks = self._read_networks(body, host)
         self.spec = self._make_spec(body, host)
+        self.spec.hostname = config["Hostname"]
         # Mark the field as read. Every sandbox has an init process.
         host.get("Init", False)
         # Mark the field as read. The client writes this file itself.
         host.get("ContainerIDFile", "")
-        if config["Hostname"]:
-            self.warnings.append("Prism sets Hostname only on networks, and as $HOSTNAME")
         self.warnings += (*check_unread(body), *check_unread(host))
 
     def _make_spec(self, body: Fields, host: Fields) -> pb.SandboxSpec:
@@ -220,16 +219,19 @@ class ContainerSettings:
             spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])I?B?$", r"\1i", size.upper()))
         check_unread(storage)
         for request in host.parts("DeviceRequests"):
-            # "All" means one device: a sandbox has exclusive use of its devices, and its node is
-            # not known yet.
-            count = len(request.texts("DeviceIDs")) or max(request.get("Count", 0), 1)
+            ids = request.texts("DeviceIDs")
+            count = len(ids) or request.get("Count", 0)
             if request.get("Driver", "") not in ("", "nvidia"):
                 raise refuse("this driver of devices", "use `prismctl docker --device KIND`")
+            # A sandbox has exclusive use of its devices, and its node is not known yet.
+            if count < 0 or "all" in ids:
+                raise refuse("`--gpus all`", "give the number of GPUs, such as `--gpus 1`")
             try:
-                spec.devices["nvidia.com/gpu"] += count
+                if count:
+                    spec.devices["nvidia.com/gpu"] += count
             except ValueError:
                 raise DockerError(400, f"invalid number of devices: {count}") from None
-            if request.get("Count", 0) <= 0:
+            if ids:
                 self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
         for each in self.mounts:
             if each.kind == "volume" and not each.is_anonymous:

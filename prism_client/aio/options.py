@@ -80,6 +80,7 @@ class StageOptions(TypedDict, total=False):
     ulimits: Sequence[str]
     shm_size: int | str
     extra_hosts: Sequence[str]
+    hostname: str
     stop_grace_period: float | str
     volumes: Mapping[str, str]
     mounts: Sequence[str]
@@ -162,6 +163,7 @@ class SandboxOptions(StageOptions, total=False):
         ulimits: Resource limits of each command, as NAME=SOFT[:HARD]: ["nofile=1024:4096"].
         shm_size: Size of /dev/shm, in the format of `memory`. Default: half of `memory`.
         extra_hosts: Further lines of /etc/hosts, as NAME:ADDRESS: ["db:10.0.0.5"].
+        hostname: What `hostname` prints. Default: the name of the sandbox.
         stop_grace_period: Time between SIGTERM and SIGKILL when the sandbox is stopped or deleted.
             Default: 5 s.
         volumes: Volumes by name, with their paths in the sandbox: {"data": "/data", "models":
@@ -514,6 +516,7 @@ def _hardening(options: SandboxOptions) -> pb.SandboxSpec:
         no_new_privileges=options.get("no_new_privileges", False),
         ulimits=map(parse_ulimit, texts("ulimits")),
         extra_hosts=map(parse_extra_host, texts("extra_hosts")),
+        hostname=check_text("hostname", options.get("hostname", "")),
         stop_grace_period=to_duration(grace_s),
     )
 

@@ -242,6 +242,9 @@ class ServiceReader:
         if self._read_privileges(values, where):
             options["privileged"] = True
         options |= read_hardening(values, where, "privileged" in options)
+        if hostname := to_text(values.get("hostname")):
+            options["hostname"] = hostname
+            options["env"] = {"HOSTNAME": hostname, **options["env"]}
         runtime = to_text(values.get("runtime"))
         if runtime not in _RUNTIMES:
             raise ComposeError(f"{where}runtime: {runtime} is not supported: use runc or runsc")
@@ -322,9 +325,12 @@ class ServiceReader:
                 raise ComposeError(f"{where}: only GPUs of NVIDIA are supported: {hint}")
             ids = to_list(device.get("device_ids") or [], f"{where}.device_ids")
             count = to_text(device.get("count")) or len(ids) or "all"
-            if count in ("all", "-1"):
-                self.warnings.append(f"{where}: the sandbox gets one GPU: write a `count` for more")
-            total += 1 if count in ("all", "-1") else to_count(count, f"{where}.count")
+            # A sandbox has exclusive use of its devices, and its node is not known yet.
+            if count in ("all", "-1") or "all" in ids:
+                example = "gpus: [{count: 1}]" if short else "count: 1"
+                hint = f"give their number, such as `{example}`"
+                raise ComposeError(f"{where}: asking for all GPUs is not supported: {hint}")
+            total += to_count(count, f"{where}.count")
         return total
 
     def _ignore(self, values: Mapping[str, Any], ignored: Mapping[str, str], where: str) -> None:

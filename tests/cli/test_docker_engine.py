@@ -142,6 +142,22 @@ async def test_invalid_settings_fail_the_creation(engine: Engine, body: dict[str
         await _create(engine, **body)
 
 
+@pytest.mark.parametrize("request_", [{"Count": -1}, {"DeviceIDs": ["all"]}])
+async def test_all_gpus_are_refused(engine: Engine, request_: dict[str, Any]) -> None:
+    with pytest.raises(DockerError, match="such as `--gpus 1`"):
+        await _create(engine, HostConfig={"DeviceRequests": [request_]})
+
+
+@pytest.mark.parametrize(("name", "or_less"), [("agent-server-1", True), ("search", False)])
+async def test_only_openhands_may_get_fewer_open_files(
+    engine: Engine, name: str, or_less: bool
+) -> None:
+    ulimit = {"Name": "nofile", "Soft": 65_536, "Hard": 65_536}
+    container = await _create(engine, HostConfig={"Ulimits": [ulimit]})
+    container.name = name
+    assert container._request().spec.ulimits[0].or_less == or_less  # noqa: SLF001
+
+
 async def test_settings_mean_the_same_as_in_docker(engine: Engine) -> None:
     container = await _create(engine, HostConfig={"StorageOpt": {"size": "2GiB"}})
     assert container.settings.spec.limits.disk_bytes == 2 << 30

@@ -100,7 +100,9 @@ def test_keys_become_the_properties_of_a_sandbox(directory: Path) -> None:
     ]
     from_file = {"A": "1", "B": "$A literal", "C": "1x", "D": "two words"}
     assert web.options == {
-        "env": {**from_file, "TOKEN": "abc", "PRICE": "$5", "PORT": "80", "DEBUG": "true"},
+        "env": {**from_file, "TOKEN": "abc", "PRICE": "$5", "PORT": "80", "DEBUG": "true"}
+        | {"HOSTNAME": "front"},
+        "hostname": "front",
         "cpu": "2",
         "memory": 3 * 2**29,
         "processes": 100,
@@ -227,7 +229,11 @@ def test_reserved_gpus_become_devices(directory: Path) -> None:
     assert two.options["devices"] == {"nvidia.com/gpu": 2}
     named = reserve("{device_ids: ['0', '3'], capabilities: [gpu, utility]}")
     assert named.options["devices"] == {"nvidia.com/gpu": 2}
-    assert reserve("{capabilities: [gpu]}").options["devices"] == {"nvidia.com/gpu": 1}
+    for count in ("", ", count: all", ", count: -1", ", device_ids: [all]"):
+        with pytest.raises(ComposeError, match=r"all GPUs is not supported: .*`count: 1`"):
+            reserve(f"{{capabilities: [gpu]{count}}}")
+    with pytest.raises(ComposeError, match=r"such as `gpus: \[{count: 1}\]`"):
+        read_one(directory, "gpus: all")
     for other in ("{driver: amd, capabilities: [gpu]}", "{capabilities: [tpu]}"):
         with pytest.raises(ComposeError, match=r"reservations\.devices: only GPUs of NVIDIA"):
             reserve(other)

@@ -23,7 +23,7 @@ OF_COMPOSE = {
     *("env", "cpu", "memory", "processes", "labels", "volumes", "mounts"),  # as Docker calls them
     *("reserved_cpu", "reserved_memory", "privileged"),
     *("read_only", "tmpfs", "cap_drop", "cap_add", "no_new_privileges", "ulimits", "shm_size"),
-    *("extra_hosts", "stop_grace_period"),
+    *("extra_hosts", "hostname", "stop_grace_period"),
     *("name", "ttl", "idle_timeout"),  # of the whole project
     *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
     *("ready_check", "ready_timeout"),  # services have `healthcheck`
@@ -78,6 +78,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "ulimits": ["nofile=7:9"],
         "shm_size": "1Mi",
         "extra_hosts": ["db:10.0.0.5"],
+        "hostname": "front",
         "stop_grace_period": 40,
     }
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec

@@ -803,13 +803,15 @@ def test_a_container_stays_hardened_after_a_restart(
         ulimits=[{"Name": "nofile", "Soft": 77, "Hard": 99}],
         shm_size="2m",
         extra_hosts={"db.test": "127.0.0.7"},
+        hostname="front",
     )
     script = """
+        hostname
         touch /file 2>/dev/null || echo read-only; ls /tmp; touch /tmp/file; pwd; cat /etc/conf
         grep -E 'CapEff|NoNewPrivs' /proc/self/status | cut -f2; ulimit -n; tail -1 /etc/hosts
         echo $(($(busybox stat -fc '%b * %S' /tmp))) $(($(busybox stat -fc '%b * %S' /dev/shm)))
     """
-    expected = "read-only /new bound 0000000000002000 1 77 127.0.0.7 db.test 1048576 2097152"
+    expected = "front read-only /new bound 0000000000002000 1 77 127.0.0.7 db.test 1048576 2097152"
     assert shell(box, script).split() == expected.split()
     box.restart(timeout=0)
     assert shell(box, script).split() == expected.split()

@@ -247,7 +247,7 @@ class GvisorRuntime(CgroupRuntime):
         gvisor_bundle.write_bundle(
             directory / "bundle",
             gvisor_bundle.BundleSettings(
-                hostname=record.wanted.name or record.sandbox_id,
+                hostname=hardening.hostname(own, record.wanted),
                 first_id=RuntimeState(record).uid,
                 shared_memory_bytes=shared_memory_bytes(limits),
                 arguments=self._arguments(record, limits),

@@ -426,6 +426,16 @@ FLAGS: Final = (
         plural="extra_hosts",
     ),
     Flag(
+        "hostname",
+        "spec.hostname",
+        Annotated[
+            str | None,
+            typer.Option(
+                "--hostname", metavar="NAME", help="Host name.  [default: the sandbox's name]"
+            ),
+        ],
+    ),
+    Flag(
         "shm_size",
         "spec.limits.shm_size_bytes",
         Annotated[

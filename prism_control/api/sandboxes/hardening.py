@@ -33,10 +33,14 @@ def check_hardening(proto: pb.SandboxSpec) -> pb.SandboxSpec:
         cap_add=_check_capabilities(proto.cap_add, "cap_add"),
         ulimits=_check_ulimits(proto),
         extra_hosts=_check_hosts(proto.extra_hosts),
+        hostname=_check_hostname(proto.hostname),
     )
     privileges = set(checked.cap_add) - hardening.DEFAULT_CAPABILITIES
     if privileges and not proto.privileged:
         raise _invalid("cap_add", f"only a privileged sandbox has {min(privileges)}")
+    paths = (it.path for kind in (proto.mounts, proto.volumes, proto.tmpfs) for it in kind)
+    if hidden := hardening.find_hidden_hosts(proto, paths):
+        raise _invalid("extra_hosts", hidden)
     if proto.HasField("stop_grace_period"):
         field = "spec.stop_grace_period"
         grace_ms = parse_duration_ms(proto.stop_grace_period, field, 0, limits.GRACE_S_MAX)
@@ -90,8 +94,15 @@ def _check_ulimits(proto: pb.SandboxSpec) -> list[pb.Ulimit]:
         if name == "nofile" and not 0 <= each.hard <= open_files_max:
             raise _invalid("ulimits", f"nofile: must be at most {open_files_max}")
         # The last one counts, so that a copy can replace the limit of its original.
-        by_name[name] = pb.Ulimit(name=name, soft=each.soft, hard=each.hard)
+        by_name[name] = pb.Ulimit(name=name, soft=each.soft, hard=each.hard, or_less=each.or_less)
     return [by_name[name] for name in sorted(by_name)]
+
+
+def _check_hostname(name: str) -> str:
+    if name and (len(name) > hardening.HOSTNAME_LENGTH_MAX or not _HOST_NAME.fullmatch(name)):
+        rule = f"at most {hardening.HOSTNAME_LENGTH_MAX} letters, digits, '-', '_' and '.'"
+        raise _invalid("hostname", f"{shorten(name)} is not a host name: use {rule}")
+    return name
 
 
 def _check_hosts(given: Sequence[pb.ExtraHost]) -> list[pb.ExtraHost]:

@@ -8,6 +8,8 @@
 #include <sys/prctl.h>
 #include <sys/resource.h>
 
+#include "state.h"
+
 #define CAPABILITIES_MAX 64
 /* The limit of core dumps in a sandbox that shares the node's kernel (launcher/launch.c). */
 #define NO_CORE_DUMPS 1
@@ -20,7 +22,7 @@ static const char *const names[RLIM_NLIMITS] = {
 static unsigned long long dropped;
 static bool no_new_privileges;
 static struct rlimit wanted[RLIM_NLIMITS];
-static bool is_wanted[RLIM_NLIMITS];
+static bool is_wanted[RLIM_NLIMITS], is_or_less[RLIM_NLIMITS];
 
 int set_restrictions(const char *text)
 {
@@ -39,31 +41,37 @@ int set_restrictions(const char *text)
         is_wanted[resource] = true;
         wanted[resource].rlim_cur = strtoull(next, &next, 10);
         wanted[resource].rlim_max = strtoull(next, &next, 10);
+        is_or_less[resource] = strtoull(next, &next, 10) != 0;
     }
     return 0;
 }
 
-void allow_locked_memory(void)
+void allow_counted_resources(void)
 {
-    struct rlimit now;
-    if (!is_wanted[RLIMIT_MEMLOCK] || getrlimit(RLIMIT_MEMLOCK, &now) != 0 ||
-        now.rlim_max >= wanted[RLIMIT_MEMLOCK].rlim_max)
-        return;
-    now.rlim_max = wanted[RLIMIT_MEMLOCK].rlim_max;
-    setrlimit(RLIMIT_MEMLOCK, &now); /* check_restrictions() reports a failure */
+    static const int counted[] = {RLIMIT_MEMLOCK, RLIMIT_NPROC};
+    for (size_t i = 0; i < sizeof counted / sizeof *counted; i++) {
+        struct rlimit now;
+        int resource = counted[i];
+        if (!is_wanted[resource] || getrlimit(resource, &now) != 0 || now.rlim_max >= wanted[resource].rlim_max)
+            continue;
+        now.rlim_max = wanted[resource].rlim_max;
+        setrlimit(resource, &now); /* check_restrictions() reports a failure */
+    }
 }
 
-/* Return whether the sandbox has a limit of its own for a resource (limits.c). The lower one applies. */
-static bool has_own_limit(int resource)
+/* Return whether a lower limit that is in force stays. If RLIMIT_NPROC is all that limits the processes
+ * of the sandbox (limits.c), a higher value must not lift that limit. */
+static bool may_be_lower(int resource, bool counts_by_rlimit)
 {
-    return resource == RLIMIT_NPROC || resource == RLIMIT_NOFILE;
+    return is_or_less[resource] || (resource == RLIMIT_NPROC && counts_by_rlimit);
 }
 
-int check_restrictions(void)
+int check_restrictions(bool counts_by_rlimit)
 {
     struct rlimit now = {0};
     for (int i = 0; i < RLIM_NLIMITS; i++)
-        if (is_wanted[i] && !has_own_limit(i) && (getrlimit(i, &now) != 0 || wanted[i].rlim_max > now.rlim_max)) {
+        if (is_wanted[i] && !may_be_lower(i, counts_by_rlimit) &&
+            (getrlimit(i, &now) != 0 || wanted[i].rlim_max > now.rlim_max)) {
             fprintf(stderr, "ulimits: %s can be at most %llu on this node; the runtime vm allows more\n", names[i],
                     i == RLIMIT_CORE ? 0 : (unsigned long long)now.rlim_max);
             return 1;
@@ -79,9 +87,7 @@ static int apply_limit(int resource)
     /* With 0, the kernel would send core dumps to a program of the node again. */
     if (resource == RLIMIT_CORE && now.rlim_max == NO_CORE_DUMPS)
         return 0;
-    if (resource == RLIMIT_NPROC && limit.rlim_cur > now.rlim_cur)
-        limit.rlim_cur = now.rlim_cur;
-    if (has_own_limit(resource) && limit.rlim_max > now.rlim_max)
+    if (may_be_lower(resource, processes_max > 0) && limit.rlim_max > now.rlim_max)
         limit.rlim_max = now.rlim_max;
     if (limit.rlim_cur > limit.rlim_max)
         limit.rlim_cur = limit.rlim_max;

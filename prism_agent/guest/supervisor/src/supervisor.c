@@ -275,12 +275,12 @@ static int supervise(int argc, char **argv)
         return 2;
     if (strcmp(argv[2], "bridge") == 0)
         return run_bridge(argv[3]);
-    if (set_restrictions(getenv(RESTRICTIONS_VARIABLE)) != 0 || check_restrictions() != 0)
+    processes_max = (rlim_t)atoll(argv[4]);
+    if (set_restrictions(getenv(RESTRICTIONS_VARIABLE)) != 0 || check_restrictions(processes_max > 0) != 0)
         return 3;
     bool in_gvisor = argv[2][0] == '/';
     listen_fd = in_gvisor ? listen_in_directory(argv[2]) : atoi(argv[2]);
     open_files_max = (rlim_t)atoll(argv[3]);
-    processes_max = (rlim_t)atoll(argv[4]);
     if (!prepare() || fcntl(listen_fd, F_SETFD, FD_CLOEXEC) != 0 || fcntl(listen_fd, F_SETFL, O_NONBLOCK) != 0)
         return 4;
     if (in_gvisor)

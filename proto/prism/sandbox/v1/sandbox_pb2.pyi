@@ -691,22 +691,26 @@ class Ulimit(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SOFT_FIELD_NUMBER: _builtins.int
     HARD_FIELD_NUMBER: _builtins.int
+    OR_LESS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the resource, such as "nofile", "nproc", "stack" or "memlock"."""
     soft: _builtins.int
     """The limit with which programs begin. -1 sets no limit."""
     hard: _builtins.int
     """The limit up to which programs can raise it. -1 sets no limit."""
+    or_less: _builtins.bool
+    """If the node allows less, the command gets that. Otherwise the start fails."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         soft: _builtins.int = ...,
         hard: _builtins.int = ...,
+        or_less: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hard", b"hard", "name", b"name", "soft", b"soft"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hard", b"hard", "name", b"name", "or_less", b"or_less", "soft", b"soft"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1277,6 +1281,7 @@ class SandboxSpec(_message.Message):
     ULIMITS_FIELD_NUMBER: _builtins.int
     EXTRA_HOSTS_FIELD_NUMBER: _builtins.int
     STOP_GRACE_PERIOD_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
@@ -1343,7 +1348,7 @@ class SandboxSpec(_message.Message):
     """
     read_only: _builtins.bool
     """Commands and file calls cannot change the root filesystem. Volumes, other mounts and the VOLUMEs
-    of the image stay writable. This field, the next eight and `Limits.shm_size_bytes` need a
+    of the image stay writable. This field, the next nine and `Limits.shm_size_bytes` need a
     runtime with the capability "hardening".
     """
     seal: _builtins.bool
@@ -1352,6 +1357,10 @@ class SandboxSpec(_message.Message):
     """
     no_new_privileges: _builtins.bool
     """Programs gain no privileges from set-user-id bits and file capabilities, so `sudo` fails."""
+    hostname: _builtins.str
+    """What `hostname` prints, up to 64 characters. Default: the sandbox's name. Other sandboxes look up
+    only `PrivateNetwork.hostnames`.
+    """
     @_builtins.property
     def limits(self) -> Global___Limits:
         """Resource limits."""
@@ -1508,11 +1517,12 @@ class SandboxSpec(_message.Message):
         ulimits: _abc.Iterable[Global___Ulimit] | None = ...,
         extra_hosts: _abc.Iterable[Global___ExtraHost] | None = ...,
         stop_grace_period: _duration_pb2.Duration | None = ...,
+        hostname: _builtins.str = ...,
         reset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "stop_grace_period", b"stop_grace_period", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "extra_hosts", b"extra_hosts", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "no_new_privileges", b"no_new_privileges", "node_selector", b"node_selector", "on_idle", b"on_idle", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "read_only", b"read_only", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "seal", b"seal", "secrets", b"secrets", "start_command", b"start_command", "stop_grace_period", b"stop_grace_period", "tmpfs", b"tmpfs", "ttl", b"ttl", "ulimits", b"ulimits", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "extra_hosts", b"extra_hosts", "history", b"history", "history_output_bytes", b"history_output_bytes", "hostname", b"hostname", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "model", b"model", "mounts", b"mounts", "network", b"network", "no_new_privileges", b"no_new_privileges", "node_selector", b"node_selector", "on_idle", b"on_idle", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "read_only", b"read_only", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "seal", b"seal", "secrets", b"secrets", "start_command", b"start_command", "stop_grace_period", b"stop_grace_period", "tmpfs", b"tmpfs", "ttl", b"ttl", "ulimits", b"ulimits", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015

@@ -67,6 +67,16 @@ async def test_sandboxes_of_a_network_reach_each_other_by_name_and_nothing_else(
         assert b"peer" not in result.stdout, address
 
 
+async def test_a_host_name_that_others_look_up_has_the_same_address_inside(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent
+) -> None:
+    broker = member("shop", "broker")
+    broker.hostname = "Broker"
+    await control_plane.create("sb-broker", spec=broker)
+    script = "hostname; python3 -c 'import socket as s; print(s.gethostbyname(s.gethostname()))'"
+    assert (await internet_agent.sh("sb-broker", script)).split() == ["Broker", FIRST]
+
+
 async def test_sandboxes_without_a_common_segment_neither_find_nor_reach_each_other(
     control_plane: FakeControlPlane, internet_agent: InternetAgent
 ) -> None:

@@ -4,6 +4,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.options import SandboxOptions, make_request
+from prism_contract.limits import OPEN_FILES_MAX
 from prism_daemon_base.capabilities import Capability
 from tests import needs
 from tests.rigs.agent import file_calls
@@ -36,6 +37,7 @@ async def test_each_option_holds_after_restarts_of_the_agent_and_of_the_sandbox(
         "ulimits": ["nofile=77:99", "core=0", "fsize=-1"],
         "shm_size": "3Mi",
         "extra_hosts": ["db.test:127.0.0.7"],
+        "hostname": "Front.test",
     }
     size = "stat -fc '%b * %S' {} | xargs -I_ sh -c 'echo $((_))'"
     expected = {
@@ -49,6 +51,7 @@ async def test_each_option_holds_after_restarts_of_the_agent_and_of_the_sandbox(
         "cp /bin/true /scratch/program; /scratch/program; echo $?": "0",
         "stat -c '%a %u %g' /scratch /tmp; ls /var": "750 7 8\n1777 0 0",
         "grep db.test /etc/hosts": "127.0.0.7\tdb.test",
+        "(hostname; hostname -f; cat /etc/hostname) | uniq": "Front.test",
     }
 
     async def check() -> None:
@@ -91,11 +94,46 @@ async def test_a_tmpfs_at_the_link_to_run_does_not_hide_the_directory_of_the_age
     assert await agent.sh("web", "echo 1 > /var/run/a; cat /run/a /run/prism/given") == "1\ngiven"
 
 
-async def test_a_high_limit_of_open_files_gives_all_that_the_sandbox_can_have(
+async def test_a_limit_that_may_be_lower_gives_all_that_the_sandbox_can_have(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
-    await control_plane.create("files", spec=spec({"ulimits": ["nofile=1048576"]}))
+    most = spec({"ulimits": ["nofile=1048576"]})
+    most.ulimits[0].or_less = True
+    await control_plane.create("files", spec=most)
     assert await agent.sh("files", "ulimit -Sn") == await agent.sh(sandbox, "ulimit -Hn")
+
+
+async def test_a_high_limit_of_open_files_is_not_capped(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
+) -> None:
+    most = await agent.sh(sandbox, "ulimit -Hn")
+    await control_plane.create("most", spec=spec({"ulimits": [f"nofile={most}"]}))
+    assert await agent.sh("most", "ulimit -Sn") == most
+    if int(most) < OPEN_FILES_MAX:  # the control plane refuses more
+        control_plane.assign("more", spec=spec({"ulimits": [f"nofile={int(most) + 1}"]}))
+        report = await control_plane.wait_for("more", FAILED)
+        assert f"ulimits: nofile can be at most {most}" in report.message
+
+
+async def test_a_limit_of_processes_above_that_of_the_sandbox_is_set(
+    control_plane: FakeControlPlane, agent: AgentProcess
+) -> None:
+    many = spec({"ulimits": ["nproc=300:400"], "processes": 200})
+    await control_plane.create("many", spec=many)
+    plain = spec({"processes": 200})
+    await control_plane.create("plain", spec=plain)
+    # Without a cgroup, this ulimit is all that enforces the limit of the sandbox.
+    own = await agent.sh("plain", "bash -c 'ulimit -Hu'")
+    expected = [own, own] if own in ("199", "200") else ["300", "400"]
+    assert (await agent.sh("many", "bash -c 'ulimit -Su; ulimit -Hu'")).split() == expected
+
+
+async def test_the_start_fails_if_a_mount_would_hide_extra_hosts(
+    control_plane: FakeControlPlane,
+) -> None:
+    control_plane.assign("hidden", spec=spec({"mounts": ["/etc"], "extra_hosts": ["a:127.0.0.7"]}))
+    report = await control_plane.wait_for("hidden", FAILED)
+    assert "the mount at /etc would hide" in report.message
 
 
 async def test_a_ulimit_is_applied_or_the_start_fails(

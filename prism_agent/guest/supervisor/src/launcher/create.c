@@ -46,7 +46,7 @@
 /* Enough for the names of a sandbox, and EXTRA_HOSTS_MAX lines (prism_contract/hardening.py). */
 #define NAMES_BYTES_MAX (24 * 1024)
 
-bool keeps_names;
+bool keeps_names, is_hostname_in_dns;
 const char *extra_hosts = "";
 
 struct bind {
@@ -147,6 +147,8 @@ static int read_setting(const char *key, char *value)
         keeps_names = true;
     else if (strcmp(key, "hosts") == 0)
         extra_hosts = value;
+    else if (strcmp(key, "hostname-in-dns") == 0)
+        is_hostname_in_dns = true;
     else if (strcmp(key, "read-only") == 0)
         has_read_only_root = true;
     else if (strcmp(key, "program") == 0)
@@ -258,8 +260,11 @@ void write_names(const char *hostname, const char *resolv)
     unlinkat(etc, NAMES_STAMP, 0);
     /* The hostname is the first name on its own line, because `hostname -f` shows the first
      * name. */
-    snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n%s",
-             hostname, extra_hosts);
+    if (is_hostname_in_dns)
+        snprintf(text, sizeof text, "127.0.0.1 localhost\n::1 localhost ip6-localhost\n%s", extra_hosts);
+    else
+        snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n%s",
+                 hostname, extra_hosts);
     write_file(etc, "hosts", text);
     snprintf(text, sizeof text, "%s\n", hostname);
     write_file(etc, "hostname", text);
@@ -365,8 +370,8 @@ static int become_supervisor(int users, uid_t first_id, int program, int ready)
     static char *environment[] = {NULL, NULL};
     int status, mapped = settings.in_directory ? -1 : users;
     if (settings.cgroup_count > 0)
-        allow_locked_memory();
-    if ((status = check_restrictions()) != 0)
+        allow_counted_resources();
+    if ((status = check_restrictions(settings.cgroup_count == 0)) != 0)
         return status;
     if (settings.restrictions && asprintf(environment, RESTRICTIONS_VARIABLE "=%s", settings.restrictions) < 0)
         return launch_failed("allocate memory");

@@ -40,6 +40,7 @@
  *   device-at=TEXT    … as set_device_place() describes it; may be repeated
  *   resolv=TEXT       content of /etc/resolv.conf
  *   hosts=TEXT        further lines of /etc/hosts
+ *   hostname-in-dns=1 see `is_hostname_in_dns`
  *   read-only=1       the root file system is read-only
  *   restrictions=TEXT see set_restrictions()
  *   keep-names=1      see `keeps_names`
@@ -82,6 +83,9 @@ int create_sandbox(int users, uid_t first_id, int argc, char **argv);
 int read_settings(int argc, char **argv, int (*take)(const char *key, char *value));
 /* Whether write_names() keeps the files that an earlier start has written for the same hostname. */
 extern bool keeps_names;
+/* Whether the hostname is a name in a private network. Then /etc/hosts must not map it to the loopback
+ * address: other sandboxes could not reach a server that listens on its hostname. */
+extern bool is_hostname_in_dns;
 /* The lines that write_names() adds to /etc/hosts. */
 extern const char *extra_hosts;
 /* Write /etc/hosts, /etc/hostname and /etc/resolv.conf, if that is possible. */

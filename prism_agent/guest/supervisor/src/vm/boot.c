@@ -141,6 +141,8 @@ static int apply(const char *key, const char *value, int *disk)
         keeps_names = true;
     else if (strcmp(key, "hosts") == 0)
         extra_hosts = value;
+    else if (strcmp(key, "hostname-in-dns") == 0)
+        is_hostname_in_dns = true;
     else if (strcmp(key, "read-only") == 0)
         has_read_only_root = true;
     else if (strcmp(key, "shm") == 0)

@@ -43,6 +43,11 @@ WRONG_IMAGE_MOUNTS: list[dict[str, Any]] = [
     {"seal": True},
     {"path": "/proc/x"},
 ]
+HIDING_HOSTS: tuple[dict[str, Any], ...] = (
+    {"mounts": [{"path": "/etc/hosts", "file": True, "seal": True}]},
+    {"volumes": [{"name": "a", "path": "/etc/"}]},
+    {"tmpfs": [{"path": "/etc"}]},
+)
 WRONG_ULIMITS = (("x", 1, 1), ("cpu", 2, 1), ("cpu", -1, 1), ("cpu", -2, -1), ("nofile", 1, -1))
 
 
@@ -126,6 +131,11 @@ def volumes(*texts: str) -> Spec:
             (Spec(extra_hosts=[{"name": name, "address": address}]), "spec.extra_hosts")
             for name, address in (("a\nb", "10.0.0.1"), ("a", "b"), ("a", "fe80::1%\n"))
         ),
+        *(
+            (Spec(extra_hosts=[{"name": "a", "address": "::1"}], **mount), "spec.extra_hosts")
+            for mount in HIDING_HOSTS
+        ),
+        *((Spec(hostname=name), "spec.hostname") for name in ("a\nb", "a b", "a" * 65)),
         (Spec(stop_grace_period=seconds(301)), "spec.stop_grace_period"),
         (limit(shm_size_bytes=-1), "spec.limits.shm_size_bytes"),
         (volumes("a:/x", "b:/x/"), "spec.volumes"),
@@ -215,7 +225,8 @@ def test_every_field_of_a_spec_is_stored() -> None:
         cap_drop=["ALL"],
         cap_add=["SYS_ADMIN"],
         no_new_privileges=True,
-        ulimits=[{"name": "stack", "soft": 1, "hard": -1}],
+        ulimits=[{"name": "stack", "soft": 1, "hard": -1, "or_less": True}],
+        hostname="Front.test",
         extra_hosts=[{"name": "db", "address": "::1"}],
         stop_grace_period=seconds(0),
     )
@@ -231,6 +242,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         Spec(tmpfs=[{"path": "/t"}]),
         Spec(cap_drop=["NET_RAW"]),
         Spec(no_new_privileges=True),
+        Spec(hostname="a"),
         Spec(ulimits=[{"name": "core"}]),
         Spec(extra_hosts=[{"name": "a", "address": "10.0.0.1"}]),
         Spec(stop_grace_period=seconds(0)),
