@@ -62,7 +62,7 @@ async def purge(data_dir: Path, *, keeps_files: bool = False) -> None:
             ReportQueue(),
             AgentMetrics(CollectorRegistry()),
         )
-        await sandboxes.adopt()
+        await sandboxes.adopt(keeps_disks=keeps_files)
         if keeps_files:
             has_ended = await _stop_all(sandboxes, cgroups)
         else:

@@ -10,6 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.rescue import set_aside
 from prism_agent.data.disks.saved_machine import find_saved
 from prism_agent.data.images.image import ImageConfig
 from prism_agent.guest.supervisor.client import UnsupportedSupervisorError
@@ -37,8 +38,12 @@ class AdoptHandler:
         self._dependencies = dependencies
         self._wait_s = limits.ADOPT_WAIT_S
 
-    async def adopt(self) -> None:
-        """Adopt each sandbox in the journal, and remove everything that belongs to no record."""
+    async def adopt(self, *, keeps_disks: bool) -> None:
+        """Adopt each sandbox in the journal, and remove everything that belongs to no record.
+
+        Args:
+            keeps_disks: Whether to set aside the disks whose records the journal may have lost.
+        """
         journal = self._state.journal
         records, leftovers = journal.load()
         for runtime in self._state.runtimes.values():
@@ -46,6 +51,8 @@ class AdoptHandler:
                 logger.warning("removed a leftover", extra={"leftover": removed})
         for name in leftovers:
             try:
+                if keeps_disks and journal.may_lack_records:
+                    set_aside(journal.path.parent, name, journal.directory(name, DISK))
                 await run_in_thread(journal.remove, name)
             except OSError as error:
                 # Some process still uses the directory. The next agent process tries again.

@@ -210,9 +210,9 @@ class SandboxManager:
 
     # ── life cycle ──
 
-    async def adopt(self) -> None:
+    async def adopt(self, *, keeps_disks: bool = True) -> None:
         """Take over the sandboxes in the journal, and remove leftovers of unknown ones."""
-        await AdoptHandler(self._state, self._dependencies).adopt()
+        await AdoptHandler(self._state, self._dependencies).adopt(keeps_disks=keeps_disks)
 
     async def run(self) -> None:
         """Perform actions until `close` is called. The sandboxes keep running afterwards."""

@@ -87,6 +87,8 @@ class Journal:
         self._is_untrusted = False
         #: Describes the damage that was found when the database was read; empty if there was none.
         self.problem: str | None = None
+        #: Whether the database did not exist when this process started.
+        self._was_missing = not self._file.exists()
         #: Guards all fields above. Never held during a sync.
         self._lock = threading.Lock()
         #: Held by the one thread that syncs.
@@ -280,6 +282,11 @@ class Journal:
                 records[key] = record
         return records, sorted(unknown - records.keys())
 
+    @property
+    def may_lack_records(self) -> bool:
+        """After `load`: whether a sandbox without a record may be one that its user still needs."""
+        return self._was_missing or self.problem is not None
+
     def close(self) -> None:
         """Close the database. It is opened again on the next use."""
         with self._sync_lock, self._lock:
@@ -336,7 +343,7 @@ class Journal:
         logger.error("the journal is damaged", extra={"path": str(self._file), "error": what})
         self.problem = (
             f"the journal was damaged when prism-agent started ({what}); sandboxes without a "
-            "readable record were removed; check the disk"
+            "readable record were removed, and their disks are in `rescued`; check the disk"
         )
 
 

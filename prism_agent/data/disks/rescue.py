@@ -2,7 +2,8 @@
 
 An agent deletes the volumes and sandboxes that the leader does not list. But a control plane can
 lose the writes that created them, or that moved them to this node. So after such a loss, disks that
-are missing from the leader's first lists are set aside for an operator.
+are missing from the leader's first lists are set aside for an operator. So are the disks whose
+records a damaged journal has lost.
 
 The disk of a virtual machine can lack the blocks of its snapshot. This command adds them:
 
@@ -58,8 +59,7 @@ def set_aside(directory: Path, key: str, path: Path) -> None:
     target.parent.mkdir(mode=0o700, exist_ok=True)
     path.rename(target)
     logger.warning(
-        "kept a disk that the recovered control plane does not expect here: remove it if nobody "
-        "misses it",
+        "kept a disk that the cluster does not expect here: remove it if nobody misses it",
         extra={"path": str(target)},
     )
 

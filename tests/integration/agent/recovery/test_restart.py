@@ -140,6 +140,7 @@ async def test_agent_removes_leftovers_when_it_starts(
     await agent.start()
     await wait_until_removed(agent, sandbox)
     await wait_until_removed(agent, "sb-unknown")
+    assert [each.stem for each in (agent.data_dir / "rescued").iterdir()] == [sandbox]
 
 
 @needs.cgroups
@@ -196,6 +197,7 @@ async def test_corrupt_journal_record_costs_only_its_sandbox_and_is_reported(
     await kill_and_restart(agent, control_plane)
     assert control_plane.registered() == {sandbox: READY, "sb-last": READY}
     await wait_until_removed(agent, "sb-corrupt")
+    assert [each.stem for each in (agent.data_dir / "rescued").iterdir()] == ["sb-corrupt"]
     health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
     (check,) = [each for each in health.checks if each.name == "journal"]
     assert check.status == node_pb2.HEALTH_STATUS_WARNING
