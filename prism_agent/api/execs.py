@@ -353,7 +353,8 @@ class AgentService(PortService):
     ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
         """Stream the output of all execs of a sandbox, or of one."""
         execs = self._sandboxes.execs(request.sandbox, running=False)
-        async for response in streams.stream_logs(execs, request):
+        moved_s = self._sandboxes.moved_s(request.sandbox)
+        async for response in streams.stream_logs(execs, request, moved_s):
             yield response
 
 

@@ -471,4 +471,5 @@ def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse)
         layers=tuple(offer.disks[wanted.sandbox_id].layers),
         began_with_disk=offer.disks[wanted.sandbox_id].began_with_disk,
         next_step=offer.disks[wanted.sandbox_id].next_step,
+        moved_s=time.time(),
     )

@@ -112,6 +112,10 @@ class SandboxAccess:
             self._refuse_saved(sandbox_id)
         return self._find(sandbox_id, frozenset({Phase.READY}) if running else None).execs
 
+    def moved_s(self, sandbox_id: str) -> float:
+        """Return the `Record.moved_s` of a sandbox. Fails like `execs`."""
+        return self._find(sandbox_id, None).record.moved_s
+
     async def ready(self, sandbox_id: str) -> None:
         """Wait until a sandbox is running, also if it is not assigned to this node yet.
 

@@ -95,6 +95,9 @@ async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_imag
         await stopped.restart()
         found = await stopped.exec("echo $VERSION; cat /own /data/f; stat -c %u:%g /own")
         assert found.stdout.split() == ["v1", "own", "both", "12:34"]
+        notice = "output of commands on an earlier node is no longer stored"
+        assert notice in cluster.run(f"logs {stopped.id}")
+        assert notice not in cluster.run(f"logs --tail 1 {stopped.id}")
         async with prism.create(volumes={"logs": "/logs"}) as later:
             assert await later.files.read("/logs/f") == "of a running one"
         await stopped.commit("saved:1")

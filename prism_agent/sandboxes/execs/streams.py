@@ -231,7 +231,7 @@ async def _follow_ring(
 
 
 async def stream_logs(
-    execs: ExecManager, request: sandbox_pb2.StreamLogsRequest
+    execs: ExecManager, request: sandbox_pb2.StreamLogsRequest, moved_s: float = 0.0
 ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
     """Yield the output of the execs that a request asks for, one exec after the other.
 
@@ -240,6 +240,7 @@ async def stream_logs(
     Args:
         execs: The execs of the sandbox.
         request: Which output to yield, and whether to continue until the sandbox ends.
+        moved_s: When the sandbox has moved to this node, or 0. Output does not move with it.
 
     Raises:
         InvalidArgumentError: The number of lines is negative.
@@ -251,8 +252,12 @@ async def stream_logs(
     await loop_turns.checkpoint()
     since_s = request.since.ToNanoseconds() / 1e9
     positions: defaultdict[str, LogPosition] = defaultdict(LogPosition)
+    wants_earlier = not request.exec_id and moved_s > since_s
     if request.HasField("tail_lines"):
-        await _seek_to_last_lines(_requested_execs(execs, request), request.tail_lines, positions)
+        wanted = _requested_execs(execs, request)
+        wants_earlier &= await _seek_to_last_lines(wanted, request.tail_lines, positions) > 0
+    if moved_s and wants_earlier:
+        yield _gap_response("", "commands on an earlier node", moved_s)
     while True:
         changed = execs.changed
         has_output = False
@@ -297,8 +302,8 @@ def _requested_execs(execs: ExecManager, request: sandbox_pb2.StreamLogsRequest)
 
 async def _seek_to_last_lines(
     wanted: list[Exec], count: int, positions: dict[str, LogPosition]
-) -> None:
-    """Set the positions so that the output of all execs together has `count` lines."""
+) -> int:
+    """Set the positions so that all execs together yield `count` lines. Return how many lack."""
     for exec_ in reversed(wanted):
         ring = exec_.open_ring()
         if ring is None:
@@ -309,6 +314,7 @@ async def _seek_to_last_lines(
             count -= line_count
         finally:
             ring.close()
+    return count
 
 
 async def _new_logs(
