@@ -26,6 +26,8 @@ from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredErro
 _START_TIMEOUT_S: Final = 3600.0
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
+#: Attempts to copy the changes of an exec back. Other programs can remove files during each.
+_PULLS_MAX: Final = 3
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
 
 
@@ -61,6 +63,8 @@ class Box:
             if each.kind == "bind"
         ]
         self._copying = asyncio.Lock()
+        #: The lasting problems of the last copy after an exec, which that exec has reported.
+        self._reported: list[str] = []
         self._is_awake = True
         self.disk_bytes = 0
 
@@ -274,6 +278,19 @@ class Box:
                         f"not all changes in {mount.target} are in {mount.source}: {error}"
                     )
         return problems
+
+    async def pull_mounts_after_exec(self) -> list[str]:
+        """Like `pull`. Return only the lasting problems and conflicts that no exec has reported.
+
+        Otherwise one file that cannot be copied would fail all later commands.
+        """
+        problems = await self.pull()
+        for _ in range(_PULLS_MAX - 1):
+            if any(each not in self._reported for each in problems):
+                problems = [each for each in await self.pull() if each in problems]
+        new = [each for each in problems if each not in self._reported]
+        self._reported = problems
+        return [*new, *self.take_conflicts()]
 
     async def pull_mounts_at_exit(self) -> list[str]:
         """Like `pull`, at the end of a run. The messages include the unreported conflicts."""

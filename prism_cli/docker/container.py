@@ -7,9 +7,10 @@ import math
 import socket
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from pathlib import PurePath
 from typing import IO, Any, Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -71,6 +72,7 @@ class Context:
 
     Attributes:
         template: The request for a sandbox without the settings of a container.
+        containers: All containers, by their ids.
         spawn: Runs a coroutine as a task, which is cancelled when the engine closes.
         warn: Shows a warning to the user.
         forget: Deletes a removed container from the engine's tables.
@@ -80,6 +82,7 @@ class Context:
     template: pb.CreateSandboxRequest
     events: Events
     networks: Networks
+    containers: Mapping[str, "Container"]
     spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
     warn: Callable[..., None]
     forget: Callable[["Container"], None]
@@ -372,6 +375,7 @@ class Container:
         try:
             for each in self.settings.ports:
                 listeners.append((_listen(each), each.port))
+            await self._collect_shared_files()
             is_new = self.box is None
             box = await self._get_box()
             if not is_new:
@@ -403,6 +407,35 @@ class Container:
         self._emit_network_events("connect")
         self._set_status("running", "start")
         self._context.spawn(self._run(box, start, self.stream, listeners))
+
+    async def _collect_shared_files(self) -> None:
+        """Copy to this machine what the containers on the same networks have written to its mounts.
+
+        In a compose project, a service often reads what an earlier one has prepared. Containers
+        without a common network are left out: harnesses run hundreds of them with one cache.
+        """
+        sources = [PurePath(it.source) for it in self.settings.mounts if it.kind == "bind"]
+        networks = {each for each in self.networks if each.private}
+        for other in list(self._context.containers.values()) if sources and networks else ():
+            is_neighbour = other is not self and not networks.isdisjoint(other.networks)
+            if is_neighbour and any(map(other.may_write_to, sources)):
+                await self._unless_removed(other.pull_mounts())
+
+    def may_write_to(self, path: PurePath) -> bool:
+        """Return whether a writable bind mount contains a local path, or lies below it."""
+        return any(
+            path.is_relative_to(it.source) or PurePath(it.source).is_relative_to(path)
+            for it in self.settings.mounts
+            if it.kind == "bind" and not it.is_read_only
+        )
+
+    async def pull_mounts(self) -> None:
+        """Copy back the changes of a running container. Its next exec or its end reports errors."""
+        if self.box is not None and self.status in ("running", "paused"):
+            try:
+                self._context.warn(*await self.box.pull())
+            except SandboxRestoredError as loss:
+                self._unreported_loss = loss.message
 
     async def _run(
         self,

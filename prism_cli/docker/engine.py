@@ -142,6 +142,7 @@ class Engine:
             template,
             events=self.events,
             networks=self.networks,
+            containers=self.containers,
             spawn=self.spawn,
             warn=self.warn,
             forget=self._forget,

@@ -6,9 +6,10 @@ import posixpath
 import secrets
 import tarfile
 import tempfile
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import IO, Any, Final
 
@@ -36,6 +37,9 @@ _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use
 _CONFLICT_NAME_MAX: Final = 50
 #: A marker symlink in a sandbox with bind mounts. If it is missing, the sandbox has a new disk.
 MARK: Final = "/.prism-mounts"
+#: Several mounts can have the same local file. One of these locks, chosen by the file's path, makes
+#: the check for a conflict and the write one step. There are many, so that few files share one.
+_FILE_LOCKS: Final = tuple(threading.Lock() for _ in range(64))
 
 #: Error messages by path.
 _Problems = dict[str, str]
@@ -103,6 +107,10 @@ class Bind:
 
     def _remote_path(self, path: str) -> str:
         return posixpath.join(self._target, path) if path else self._target
+
+    def _lock(self, path: str) -> AbstractContextManager[object]:
+        local = posixpath.normpath(posixpath.join(self._local.source, path))
+        return _FILE_LOCKS[hash(local.casefold()) % len(_FILE_LOCKS)]
 
     async def _call(self, method: str, **fields: Any) -> Any:
         request = getattr(pb, f"{method}Request")(sandbox=self._sandbox, **fields)
@@ -244,8 +252,12 @@ class Bind:
 
     # ── From the sandbox ─────────────────────────────────────────────────────────────────────────
 
-    async def pull(self, is_same_disk: Callable[[], Awaitable[bool]]) -> None:
-        """Copy changes in the sandbox to this machine. The next call retries failed files."""
+    async def pull(self, is_same_disk: Callable[[], Awaitable[bool]]) -> list[str]:
+        """Copy changes in the sandbox to this machine. The next call retries failed files.
+
+        Returns:
+            The files that the sandbox has written or removed, relative to the source.
+        """
         remote, problems = await self._scan_remote()
         if not await is_same_disk():
             raise ClientError("the sandbox has lost its disk")
@@ -253,8 +265,13 @@ class Bind:
             raise ClientError("the sandbox has not received the files of this machine")
         if "" not in remote or remote[""].kind != self._kind:
             # A real mount can be neither removed nor replaced.
-            return
+            return []
         removed, changed = await run_in_thread(_compare, self._remote_state, remote, problems)
+        written = [
+            it
+            for it in changed
+            if remote[it].kind != DIRECTORY and _was_written(self._remote_state.get(it), remote[it])
+        ]
         # First remove the files that block new paths. Other deleted files may have been renamed, so
         # they stay until all copies have arrived.
         replaced = removed & remote.keys()
@@ -286,6 +303,7 @@ class Bind:
         )
         _raise_first(problems)
         await self._remove_local(removed - replaced)
+        return sorted({*written, *removed})
 
     async def _list_remote(self, path: str) -> Tree:
         entries = {}
@@ -339,7 +357,7 @@ class Bind:
                     if known is not None and known == self._local.find(path):
                         unchanged[path] = known
             for path in sorted(unchanged, reverse=True):
-                with suppress(OSError):
+                with self._lock(path), suppress(OSError):
                     now = self._local.find(path)  # the user may have written to it meanwhile
                     if now and now.modify_ns == unchanged[path].modify_ns:
                         self._local.remove(path)
@@ -374,27 +392,34 @@ class Bind:
 
     async def _download(self, path: str, entry: Entry) -> None:
         if entry.kind != FILE:
-            if self._is_written_here(path, self._local.find(path)):
-                raise ClientError("both sides have changed it, and only this machine has a file")
-            await run_in_thread(self._local.put, path, entry)
-        else:
-            async with self._read_remote(path, entry) as copy:
-                current = self._local.find(path)
-                if self._is_written_here(path, current):
-                    # A chown in the sandbox is no conflict.
-                    if _was_written(self._remote_state.get(path), entry):
-                        await run_in_thread(self._keep_conflict, path, entry, copy)
-                    self._remote_state[path] = entry
-                    return
-                try:
-                    await run_in_thread(self._local.put, path, entry, copy)
-                except OSError:
-                    # A partly written file must not count as a newer change by the user.
-                    if (written := self._local.find(path)) != current:
-                        _set(self._local_state, path, written)
-                    raise
-        self._remote_state[path] = entry
-        _set(self._local_state, path, self._local.find(path))
+            await run_in_thread(self._store, path, entry, None)
+            return
+        async with self._read_remote(path, entry) as copy:
+            await run_in_thread(self._store, path, entry, copy)
+
+    def _store(self, path: str, entry: Entry, content: IO[bytes] | None) -> None:
+        """Write the sandbox's version of a path, unless this machine has its own. Blocks."""
+        with self._lock(path):
+            current = self._local.find(path)
+            if self._is_written_here(path, current):
+                if content is None:
+                    raise ClientError(
+                        "both sides have changed it, and only this machine has a file"
+                    )
+                # A chown in the sandbox is no conflict.
+                if _was_written(self._remote_state.get(path), entry):
+                    self._keep_conflict(path, entry, content)
+                self._remote_state[path] = entry
+                return
+            try:
+                self._local.put(path, entry, content)
+            except OSError:
+                # A partly written file must not count as a newer change by the user.
+                if content is not None and (written := self._local.find(path)) != current:
+                    _set(self._local_state, path, written)
+                raise
+            self._remote_state[path] = entry
+            _set(self._local_state, path, self._local.find(path))
 
 
 async def mark_disk(connection: Connection, sandbox: str) -> None:

@@ -351,6 +351,7 @@ class AsyncPrism(HintsMixin):
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
                 Or not all changes of a bind mount were copied back. That sandbox is only stopped.
+                Or a service has changed a file of which another service had a copy.
         """
         check_list("profiles", profiles)
         name = options.pop("name", "")
@@ -371,7 +372,8 @@ class AsyncPrism(HintsMixin):
                 each.sandbox.id for each, problem in zip(binds, results, strict=True) if problem
             }
             await self.delete_many([each for each in services.values() if each.id not in kept])
-            if kept:
+            results += (each.find_unseen_change(project) for each in binds)
+            if any(results):
                 raise ClientError("; ".join(filter(None, results)))
 
         try:

@@ -318,6 +318,7 @@ class Prism(HintsMixin):
             ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
                 Or not all changes of a bind mount were copied back. That sandbox is only stopped.
+                Or a service has changed a file of which another service had a copy.
         """
         return enter(
             self._async.compose(file, profiles=profiles, on_output=on_output, **options),

@@ -187,7 +187,7 @@ async def test_docker_exec_ends_with_the_status_of_a_loss(spoiled: Spoiled) -> N
     execution = Mock(stream=await spoiled.stream(), start=spoiled.start, streams=set())
     execution.container.status = "running"
     send = AsyncMock()
-    box = Mock(pull=AsyncMock(return_value=[]), take_conflicts=list)
+    box = Mock(pull_mounts_after_exec=AsyncMock(return_value=[]))
     await streams._finish(Mock(), execution, box, send)  # noqa: SLF001
     assert execution.exit_code == 255
     assert spoiled.reason in str(send.mock_calls)

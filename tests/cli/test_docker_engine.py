@@ -4,10 +4,13 @@ import asyncio
 import errno
 import io
 import json
+import os
 import signal
 import tarfile
+import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -35,6 +38,7 @@ from prism_cli.docker.routes import (  # noqa: F401
     streams,
 )
 from prism_client.aio.binds import Bind
+from prism_client.local_tree import LocalTree
 from prism_contract.errors import NotFoundError, PrismError
 
 _IMAGES = [
@@ -277,6 +281,36 @@ async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) 
                 await bind.pull(AsyncMock())
         await bind.pull(AsyncMock())
     assert file.read_bytes() == b"result"
+
+
+async def test_two_containers_that_end_at_once_keep_both_versions_of_a_file(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"old")
+    remote = pb.FileInfo(type=pb.FILE_TYPE_REGULAR, mode=0o644, size_bytes=3)
+    sandbox = pb.Sandbox(spec=pb.SandboxSpec(limits=pb.Limits(disk_bytes=100)))
+    connection = Mock(call=AsyncMock(return_value=remote))
+    binds = [Bind(connection, sandbox, str(file), "/file", []) for _ in range(2)]
+    with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)):
+        for bind in binds:
+            await bind.push()
+    remote.size_bytes = 6
+    versions = [b"first\n", b"other\n"]
+    contents = [_stream(Mock(data=each)) for each in versions]
+    put = LocalTree.put
+    both_write = threading.Barrier(2)
+
+    def put_together(*arguments: Any) -> None:
+        with suppress(threading.BrokenBarrierError):
+            both_write.wait(0.2)
+        put(*arguments)
+
+    with (
+        patch("prism_client.aio.binds.download", side_effect=contents),
+        patch.object(LocalTree, "put", put_together),
+    ):
+        await asyncio.gather(*(each.pull(AsyncMock()) for each in binds))
+    assert sorted((tmp_path / name).read_bytes() for name in os.listdir(tmp_path)) == versions
+    assert sum(bool(each.take_conflict()) for each in binds) == 1
 
 
 @pytest.mark.parametrize("mode", ["", "default", "bridge", "inner"])

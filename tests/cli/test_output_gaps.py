@@ -104,7 +104,8 @@ async def docker_exec(it: Reader) -> int:
     execution = Mock(stream=await it.docker_stream(start), start=start, streams={1, 2})
     execution.container.status = "running"
     send = AsyncMock(side_effect=lambda _, data: it.show(data))
-    await streams._finish(Mock(), execution, AsyncMock(take_conflicts=list), send)  # noqa: SLF001
+    box = Mock(pull_mounts_after_exec=AsyncMock(return_value=[]))
+    await streams._finish(Mock(), execution, box, send)  # noqa: SLF001
     return int(execution.exit_code)
 
 

@@ -220,6 +220,33 @@ async def test_changes_in_bind_mounts_return_at_the_end_of_the_block(
     assert kept.state == "STOPPED"
 
 
+async def test_a_change_that_another_service_has_missed_is_an_error(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    (tmp_path / "static").mkdir()
+    (tmp_path / "static/page").write_text("old\n")
+    (tmp_path / "compose.yaml").write_text(
+        """
+        services:
+          app: {image: "busybox:1", mem_limit: 64m, command: sleep 1000, volumes: [".:/app"]}
+          web:
+            image: busybox:1
+            mem_limit: 64m
+            command: sleep 1000
+            volumes: ["./static:/static:ro"]
+        """
+    )
+
+    async def run(script: str) -> None:
+        async with prism.compose(tmp_path, name="missed") as services:
+            await services["app"].exec(f"cd /app; {script}", check=True)
+
+    await run("touch log; chown -R 7 .; mkdir static/__pycache__; touch static/__pycache__/a")
+    with pytest.raises(ClientError, match=r"web has its own copy .* not seen .*static/page"):
+        await run("echo new > static/page")
+    assert (tmp_path / "static/page").read_text() == "new\n"
+
+
 async def test_a_service_stays_hardened_after_a_stop_a_restore_and_in_a_fork(
     prism: AsyncPrism, tmp_path: Path
 ) -> None:

@@ -440,8 +440,9 @@ def test_a_container_writes_through_no_hard_link_device_or_set_id_bit(
         os.mknod(shared / name, stat.S_IFCHR | 0o600, os.stat("/dev/null").st_rdev)
     os.mkfifo(shared / "pipe")
     with open(os.open(shared / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe:
-        shell(box, "cd /m; rm linked; for n in linked program device pipe; do echo x > $n; done")
-        shell(box, "mkdir -m 777 /m/directory")
+        writes = "cd /m; rm linked; for n in linked program device pipe; do echo x > $n; done"
+        assert box.exec_run(["sh", "-c", writes]).exit_code == 255
+        box.exec_run("mkdir -m 777 /m/directory")
         box.remove(force=True)
         assert cached.read_text() == "safe"
         assert (shared / "linked").read_text() == "x\n"
@@ -457,9 +458,9 @@ def test_copies_that_fail_do_not_fill_the_disk_of_the_user(
     box = client.containers.run(
         IMAGE, FOREVER, detach=True, volumes=[f"{tmp_path}:/m"], storage_opt={"size": "32M"}
     )
-    shell(box, "cd /m; touch $(printf '\\351'); busybox truncate -s 20000000 0")
+    box.exec_run(["sh", "-c", "cd /m; touch $(printf '\\351'); busybox truncate -s 20000000 0"])
     for number in range(4):
-        shell(box, f"mv /m/{number} /m/{number + 1}")
+        box.exec_run(f"mv /m/{number} /m/{number + 1}")
     box.remove(force=True)
     assert sorted(os.listdir(tmp_path)) == ["0", "1", "2"]
 
@@ -480,6 +481,35 @@ def test_no_file_of_the_user_is_deleted_if_a_copy_fails(
     with pytest.raises(ContainerError, match=f"(?i)status 255.*not all changes.*{why}"):
         run(client, script, volumes=[f"{tmp_path}:/m"])
     assert os.listdir(tmp_path) == ["data"]
+
+
+def test_an_exec_whose_results_are_not_copied_back_fails_once(
+    client: docker.DockerClient, tmp_path: Path
+) -> None:
+    box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=[f"{tmp_path}:/m"])
+    status, said = box.exec_run("busybox truncate -s 11000000000 /m/result")
+    assert status == 255
+    assert "not all changes in /m" in said.decode()
+    assert shell(box, "echo on") == "on\n"
+    box.remove(force=True)
+
+
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_a_container_starts_with_the_files_that_a_running_neighbour_has_written(
+    client: docker.DockerClient, tmp_path: Path, mode: str
+) -> None:
+    (tmp_path / "static").mkdir()
+    (tmp_path / "static/page").write_text("old\n")
+    network = client.networks.create(f"neighbours-{mode}")
+    script = ["sh", "-c", "echo new > /app/static/page; echo done; exec sleep 1000"]
+    writer = client.containers.run(
+        IMAGE, script, detach=True, volumes=[f"{tmp_path}:/app"], network=network.name
+    )
+    wait_for("the write", writer.logs)
+    volumes = [f"{tmp_path}/static:/static:{mode}"]
+    assert run(client, "cat /static/page", volumes=volumes, network=network.name) == "new\n"
+    writer.remove(force=True)
+    network.remove()
 
 
 @pytest.mark.parametrize("ending", ["exec", "stop"])

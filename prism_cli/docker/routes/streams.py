@@ -328,16 +328,19 @@ async def _finish(
     finally:
         stream.close()
     if execution.container.status == "running":
+        problems = []
         try:
-            engine.warn(*await box.pull())
+            if send is _drop:  # nobody reads this result, so a later command reports the problems
+                engine.warn(*await box.pull())
+            else:
+                problems = await box.pull_mounts_after_exec()
         except SandboxRestoredError as loss:
             text = f"the command has ended with status {exit_code}, but the copy of its bind mounts"
             await send(STDERR, f"Prism: {text} has failed: {loss.message}\n".encode())
             exit_code = EXIT_LOST
-        # Nobody reads the result of a detached command, so a later one reports the conflicts.
-        for conflict in box.take_conflicts() if send is not _drop else ():
-            engine.warn(conflict)
-            await send(STDERR, f"Prism: {conflict}\n".encode())
+        for problem in problems:
+            engine.warn(problem)
+            await send(STDERR, f"Prism: {problem}\n".encode())
             exit_code = exit_code or EXIT_LOST
     _end(execution, exit_code)
 

@@ -4,13 +4,15 @@ import os
 import posixpath
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.binds import Bind, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.compose.model import ComposeError, Service
+from prism_client.compose.copies import find_unseen_change
+from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.local_tree import LocalTree
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.threads import run_in_thread
@@ -28,7 +30,8 @@ class ServiceBinds:
         self._connection = connection.to(sandbox)
         self._record = sandbox
         self._service = service
-        self._binds: list[Bind] = []
+        self._binds: list[tuple[Path, Bind]] = []
+        self._written: list[Path] = []
 
     async def push(self) -> None:
         """Copy the files into the sandbox. As in Docker, a missing source becomes a directory.
@@ -52,7 +55,7 @@ class ServiceBinds:
                 await bind.push()
             except OSError as error:
                 raise ComposeError(f"services.{self._service.name}: {source}: {error}") from None
-            self._binds.append(bind)
+            self._binds.append((each.source, bind))
 
     async def _resolve(self, target: str) -> str:
         """Return where a target leads, if the image has a symbolic link there."""
@@ -70,9 +73,10 @@ class ServiceBinds:
                 await self.sandbox.stop()
         except PrismError as error:
             problems.append(str(error))
-        for bind in self._binds:
+        for source, bind in self._binds:
             try:
-                await bind.pull(partial(is_same_disk, self._connection, self._record.id))
+                paths = await bind.pull(partial(is_same_disk, self._connection, self._record.id))
+                self._written += (source / each for each in paths)
             except (OSError, PrismError) as error:
                 problems.append(str(error))
             if conflict := bind.take_conflict():
@@ -83,3 +87,7 @@ class ServiceBinds:
             f"services.{self._service.name}.volumes: not all changes were copied back, so the "
             f"sandbox {self.sandbox.name} is not deleted: {'; '.join(problems)}"
         )
+
+    def find_unseen_change(self, project: Project) -> str | None:
+        """After `pull`, return a message if another service has missed one of the changes."""
+        return find_unseen_change(project, self._service, self._written)
