@@ -110,7 +110,7 @@ class Method:
                 wrapper = "cls" if is_class_method and sync == class_name else sync
                 return f"return {wrapper}({result})"
             if self.returns == f"list[{name}]":
-                return f"return [{sync}(each) for each in {result}]"
+                return f"return wrap_each({sync}, lambda: {result})"
         return f"return {result}"
 
     def _pass_arguments(self) -> str:
@@ -242,7 +242,9 @@ def write_module(module: str, async_classes: set[str]) -> str:
             "from contextlib import AbstractContextManager",
             *imports,
             f"from prism_client.aio.{module} import {', '.join(names)}",
-            "from prism_client.sync.event_loop import enter, in_calling_thread, iterate, run",
+            "from prism_client.sync.event_loop import (",
+            "    enter, in_calling_thread, iterate, run, wrap_each",
+            ")",
             *twins,
             "",
             "",

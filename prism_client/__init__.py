@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from prism_client.compose.model import ComposeError as ComposeError
     from prism_client.errors import ClientError as ClientError
     from prism_client.errors import ClusterFaultError as ClusterFaultError
+    from prism_client.errors import IncompleteListError as IncompleteListError
     from prism_client.errors import UnreachableError as UnreachableError
     from prism_client.sync.exec import Exec as Exec
     from prism_client.sync.file_watch import FileWatch as FileWatch
@@ -133,7 +134,7 @@ _MODULES = {
     "prism_client.sync.secrets": "Secrets",
     "prism_client.sync.stored": "Images Snapshots",
     "prism_client.sync.volumes": "Volumes",
-    "prism_client.errors": "ClientError ClusterFaultError UnreachableError",
+    "prism_client.errors": "ClientError ClusterFaultError IncompleteListError UnreachableError",
     "prism_formats.dockerfile.parser": "DockerfileError",
     "prism_contract.errors": (
         "AlreadyExistsError InvalidArgumentError NoCapacityError NotFoundError "

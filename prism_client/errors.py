@@ -1,5 +1,7 @@
 """Errors that the client raises itself. Errors that a server reports are RemoteErrors."""
 
+from typing import Any
+
 from prism_contract.errors import PrismError
 
 
@@ -23,3 +25,20 @@ class ClusterFaultError(ClientError):
 
     `reason` and `cause` are those of the original error.
     """
+
+
+class IncompleteListError(ClientError):
+    """A list or a search may lack entries.
+
+    The origin is "cluster" if a node, a region or the index could not be read. It is "caller" if
+    only limits are the cause, such as the output that a step keeps. A repeat does not help then.
+
+    Attributes:
+        result: What was found, as the call would have returned it.
+    """
+
+    reason = "LIST_INCOMPLETE"
+
+    def __init__(self, message: str, result: Any, *, is_limited: bool = False) -> None:
+        super().__init__(message, reason="SEARCH_LIMITED" if is_limited else "")
+        self.result = result

@@ -158,6 +158,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             log.refresh(request.log.version, request.log.size_bytes_min)
             response = JobRunner(request.log.owner).call(read_page, log, request.stream, page)
             response.warning = "; ".join(filter(None, (warning, response.warning)))
+            response.is_limited &= not warning
             return response
 
         with _explained():

@@ -160,7 +160,7 @@ async def _remove_histories(target: "Target") -> None:
     from contextlib import suppress
 
     from prism_cli.bench.load import run_concurrently
-    from prism_client import HistoryInfo, NotFoundError, WrongStateError
+    from prism_client import HistoryInfo, IncompleteListError, NotFoundError, WrongStateError
 
     histories = target.async_prism.histories
 
@@ -169,7 +169,10 @@ async def _remove_histories(target: "Target") -> None:
         with suppress(NotFoundError, WrongStateError):
             await histories.delete(history.sandbox_id)
 
-    found = await histories.list(labels=target.labels)
+    try:
+        found = await histories.list(labels=target.labels)
+    except IncompleteListError as error:  # the others expire later
+        found = error.result
     try:
         await run_concurrently(found, _DELETES_IN_FLIGHT, remove)
     except ExceptionGroup as errors:  # for a group, prismctl would print a traceback

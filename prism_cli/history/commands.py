@@ -28,7 +28,7 @@ from prism_cli.terminal.output import (
 )
 from prism_cli.terminal.quantities import format_bytes, parse_pairs
 from prism_client.aio.connection import Connection
-from prism_client.aio.histories import list_steps
+from prism_client.aio.histories import Omissions, list_steps
 from prism_client.aio.snapshot_files import read_changes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
@@ -77,7 +77,8 @@ def steps(
 
     The sandbox needs the option --history. You can leave out the word `steps`, unless the sandbox
     has the same name as another command. The name of a step (-o name) is also the name of the
-    snapshot that has the files after this step.
+    snapshot that has the files after this step. If steps may be missing, the command says why, and
+    exits with status 1.
     """
     if search and number is not None:
         raise typer.BadParameter("cannot be combined with STEP", param_hint="'--search'")
@@ -88,21 +89,31 @@ def steps(
             return
         is_table = settings.format is Format.TABLE
         request = pb.ListStepsRequest(page_size=_PAGE_SIZE, search=search, brief=is_table)
-        listed_steps = [it for page in _read_pages(client, history, request) for it in page.steps]
+        listed_steps: list[pb.Step] = []
+        omissions = Omissions()
+        for page in _read_pages(client, history, request):
+            listed_steps += page.steps
+            omissions.add(page)
     write_list(
         settings.format,
         [*views.with_lost(listed_steps)] if is_table and not search else listed_steps,
         views.STEP_COLUMNS,
         lambda step: step_name(history.sandbox_id, step.number),
-        empty="no step has this text" if search else "",
+        empty="no step has this text" if search and not omissions.warning else "",
     )
     if is_table:
         sys.stdout.flush()
         for line in views.legend(listed_steps):
             print_message(line)
-        # `_read_pages` has already printed the history's warning.
+        # The error below has the history's warning.
         if history.protection_lag.reason not in ("", history.warning):
             print_message(f"protection {describe_lag(history.protection_lag)}")
+    if omissions.warning:
+        raise CliError(_describe_missing(history, omissions.warning))
+
+
+def _describe_missing(history: pb.History, warning: str) -> str:
+    return f"steps of {history.sandbox_name} may be missing: {warning}"
 
 
 def _get(client: Client, name: str) -> pb.History:
@@ -113,20 +124,16 @@ def _get(client: Client, name: str) -> pb.History:
 def _read_pages(
     client: Client, history: pb.History, request: pb.ListStepsRequest
 ) -> Iterator[pb.ListStepsResponse]:
-    """Yield the pages of steps, and print each of their warnings once."""
     # Use the id, because another sandbox can take the name between two pages.
     request.sandbox = history.sandbox_id
-    printed = {""}
-    for page in iterate(list_steps(client.connection, request)):
-        if page.warning not in printed:
-            printed.add(page.warning)
-            print_message(f"steps of {history.sandbox_name} may be missing: {page.warning}")
-        yield page
+    return iterate(list_steps(client.connection, request))
 
 
 def _show_step(output: Format, client: Client, history: pb.History, number: int) -> None:
     request = pb.ListStepsRequest(first_step=number, page_size=1)
     page = next(_read_pages(client, history, request))
+    if page.warning:
+        print_message(_describe_missing(history, page.warning))
     step = next(iter(page.steps), None)
     if step is None or step.number != number:
         why = "it is lost" if number <= history.last_step else f"the last is {history.last_step}"

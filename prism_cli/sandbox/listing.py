@@ -103,6 +103,7 @@ class Listing:
                 if is_filtered
                 else "no sandboxes; create one: prismctl create",
             )
+            self._notices.check_complete()
         elif self._output is Format.TABLE and sys.stdout.isatty():
             self._write_live_table()
         elif self._output is Format.TABLE:

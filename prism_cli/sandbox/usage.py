@@ -190,7 +190,9 @@ class Meter:
             raise CliError(f"no sandbox has this name: {', '.join(sorted(unknown))}")
 
     def raise_missing(self) -> None:
-        """Raise CliError if a name matches no sandbox with processes."""
+        """Raise CliError if a name matches no sandbox with processes, or a region is missing."""
+        if self._missing or not self._names:
+            self._notices.check_complete()
         if self._missing:
             listed = ", ".join(sorted(self._missing))
             wanted = "these labels and this name" if self._labels else "this name"

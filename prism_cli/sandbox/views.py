@@ -10,7 +10,7 @@ from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.signals import signal_name
-from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.errors import CliError, print_message
 from prism_cli.terminal.output import Column, format_age, format_time, name_order, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
 from prism_client.aio.regions import describe_unreachable
@@ -94,6 +94,11 @@ class RegionNotices:
             self.silent.remove(region.name)
             is_known = bool(region.api_addresses)
             print_message(f"region {region.name} {'answers again' if is_known else 'was removed'}")
+
+    def check_complete(self) -> None:
+        """Raise CliError if a list that was written lacks a region."""
+        if self.silent:
+            raise CliError(f"the list is incomplete: it lacks {', '.join(sorted(self.silent))}")
 
 
 def describe_status(info: pb.ExecInfo) -> str:

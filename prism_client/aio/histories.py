@@ -1,7 +1,6 @@
 """The histories of sandboxes: their steps, each with its command, its output and its files."""
 
 import copy
-import logging
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
@@ -17,18 +16,19 @@ from prism_client.aio.options import check_list, check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_client.enums import enum_name
+from prism_client.errors import IncompleteListError
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
 from prism_contract.limits import PAGE_SIZE_MAX
 from prism_contract.names import is_id, validate_name
-
-logger = logging.getLogger(__name__)
 
 StepKind = Literal["command", "file_call", "mark", "turn", "save", "notice", "start", "end"]
 #: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
 _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
 #: The programs for which these options are followed by a script.
 _SHELLS: Final = ("sh", "ash", "bash", "dash", "fish", "ksh", "zsh")
+#: Each page of a long search can have another warning. A message has only this many.
+_WARNINGS_MAX: Final = 3
 
 
 def kind_of(step: pb.Step) -> StepKind:
@@ -75,6 +75,30 @@ async def list_steps(
         yield page
 
 
+class Omissions:
+    """Collects what the pages of a search say that they lack."""
+
+    def __init__(self) -> None:
+        #: For each warning, whether only limits have caused it.
+        self._warnings: dict[str, bool] = {}
+
+    def add(self, page: pb.ListHistoriesResponse | pb.ListStepsResponse) -> None:
+        """Record the warning of a page, if it has one."""
+        if page.warning:
+            self._warnings[page.warning] = page.is_limited
+
+    @property
+    def warning(self) -> str:
+        """The first warnings, those of outages first. Empty if nothing is missing."""
+        return "; ".join(sorted(self._warnings, key=self._warnings.__getitem__)[:_WARNINGS_MAX])
+
+    def check(self, title: str, result: object) -> None:
+        """Raise `IncompleteListError` with the result if a page had a warning."""
+        if self._warnings:
+            is_limited = all(self._warnings.values())
+            raise IncompleteListError(f"{title}: {self.warning}", result, is_limited=is_limited)
+
+
 async def read_history(
     connection: Connection, sandbox: str, first: int, search: str
 ) -> "list[AsyncStep]":
@@ -88,13 +112,16 @@ async def read_history(
     steps_request = pb.ListStepsRequest(
         sandbox=history.sandbox_id, first_step=first, search=check_text("search", search)
     )
-    pages = [page async for page in list_steps(connection, steps_request)]
-    if warning := "; ".join(dict.fromkeys(page.warning for page in pages if page.warning)):
-        if not (first or search or pages[0].steps):
-            text = f"the history of sandbox {history.sandbox_name} cannot be read: {warning}"
-            raise NotFoundError(text, reason="HISTORY_UNREACHABLE")
-        logger.warning("steps of %s may be missing: %s", history.sandbox_name, warning)
-    return [AsyncStep(connection, history.sandbox_id, it) for page in pages for it in page.steps]
+    steps: list[AsyncStep] = []
+    omissions = Omissions()
+    async for page in list_steps(connection, steps_request):
+        steps += (AsyncStep(connection, history.sandbox_id, it) for it in page.steps)
+        omissions.add(page)
+    if omissions.warning and not (first or search or steps):
+        text = f"the history of sandbox {history.sandbox_name} cannot be read: {omissions.warning}"
+        raise NotFoundError(text, reason="HISTORY_UNREACHABLE")
+    omissions.check(f"steps of {history.sandbox_name} may be missing", steps)
+    return steps
 
 
 class AsyncStep:
@@ -232,8 +259,6 @@ class AsyncHistories:
     ) -> HistoryList:
         """Return the histories that match. The entry of a running sandbox can be out of date.
 
-        If histories may be missing, the result's `warning` says why. The warning is also logged.
-
         Args:
             labels: Only the histories of sandboxes that had all of these labels.
             filter: A condition, such as `scores.reward < 1 AND metadata.task = "HumanEval/0"`.
@@ -244,6 +269,7 @@ class AsyncHistories:
 
         Raises:
             InvalidArgumentError: The filter, the order, the pattern or the limit is invalid.
+            IncompleteListError: Histories may be missing. Its `result` has those that were found.
         """
         if limit is not None and limit < 1:
             raise InvalidArgumentError("limit: must be at least 1, or None for all", field="limit")
@@ -254,12 +280,13 @@ class AsyncHistories:
             changed=check_text("changed", changed),
         )
         found = HistoryList()
+        omissions = Omissions()
         async for page in list_histories(self._connection, request, limit):
             found.extend(map(HistoryInfo.from_proto, page.histories))
             found.total_size = found.total_size or page.total_size
-            found.warning = found.warning or page.warning
-        if found.warning:
-            logger.warning("the search is incomplete: %s", found.warning)
+            omissions.add(page)
+        found.warning = omissions.warning
+        omissions.check("the search is incomplete", found)
         return found
 
     async def annotate(

@@ -127,7 +127,7 @@ class HistoryList(list[HistoryInfo]):
 
     Attributes:
         total_size: How many histories match, including those beyond the `limit`.
-        warning: Why histories may be missing. Empty if the search is complete.
+        warning: In the `result` of an `IncompleteListError`: why histories may be missing.
     """
 
     total_size: int = 0

@@ -42,7 +42,7 @@ from prism_client.aio.watching import list_sandboxes
 from prism_client.compose.copies import check_writable_binds, refuse_writable_binds
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, IncompleteListError
 from prism_client.hints import HintsMixin
 from prism_contract.threads import run_in_thread
 
@@ -268,6 +268,7 @@ class AsyncPrism(HintsMixin):
 
         Raises:
             NotFoundError: The sandbox has no history, or its history has expired.
+            IncompleteListError: Steps may be missing. Its `result` has those that were found.
         """
         return await read_history(self._connection, sandbox, first, search)
 
@@ -391,17 +392,22 @@ class AsyncPrism(HintsMixin):
 
         Args:
             labels: Return only sandboxes that have all these labels.
-            all_regions: Return the sandboxes of all reachable regions. A warning is logged for each
-                unreachable region; see also `regions`.
+            all_regions: Return the sandboxes of all regions.
+
+        Raises:
+            IncompleteListError: A region is unreachable. Its `result` has the sandboxes of the
+                other regions; see also `regions`.
         """
         request = pb.ListSandboxesRequest(label_selector=check_texts("labels", labels))
         if all_regions:
             records, unreachable = await list_everywhere(self._connection, request)
-            for region in unreachable:
-                logger.warning("%s", describe_unreachable(region))
         else:
             records, _ = await list_sandboxes(self._connection, request)
-        return [SandboxInfo.from_proto(each) for each in records]
+            unreachable = []
+        found = [SandboxInfo.from_proto(each) for each in records]
+        if unreachable:
+            raise IncompleteListError("; ".join(map(describe_unreachable, unreachable)), found)
+        return found
 
     async def regions(self) -> list[RegionInfo]:
         """Return the regions in order of their names; none if the cluster has joined no other."""

@@ -18,7 +18,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, IncompleteListError
 from prism_client.forks import check_not_forked
 
 Result = TypeVar("Result")
@@ -233,6 +233,15 @@ def run(awaitable: Awaitable[Result]) -> Result:
         _discard(awaitable)
         raise
     return loop.run(awaitable)
+
+
+def wrap_each(wrap: Callable[[Any], Result], call: Callable[[], list[Any]]) -> list[Result]:
+    """Return the async objects of a call as sync objects. An error gets such a `result` too."""
+    try:
+        return [wrap(each) for each in call()]
+    except IncompleteListError as error:
+        error.result = [wrap(each) for each in error.result]
+        raise
 
 
 def in_calling_thread(function: Callable[[Any], Result]) -> Callable[[Any], Awaitable[Result]]:

@@ -143,8 +143,6 @@ class Histories:
     ) -> HistoryList:
         """Return the histories that match. The entry of a running sandbox can be out of date.
 
-        If histories may be missing, the result's `warning` says why. The warning is also logged.
-
         Args:
             labels: Only the histories of sandboxes that had all of these labels.
             filter: A condition, such as `scores.reward < 1 AND metadata.task = "HumanEval/0"`.
@@ -155,6 +153,7 @@ class Histories:
 
         Raises:
             InvalidArgumentError: The filter, the order, the pattern or the limit is invalid.
+            IncompleteListError: Histories may be missing. Its `result` has those that were found.
         """
         return run(
             self._async.list(

@@ -19,7 +19,7 @@ from prism_client.aio.options import (
 from prism_client.aio.prism import AsyncPrism
 from prism_client.aio.rollouts import ATTEMPTS
 from prism_client.hints import HintsMixin
-from prism_client.sync.event_loop import enter, in_calling_thread, run
+from prism_client.sync.event_loop import enter, in_calling_thread, run, wrap_each
 from prism_client.sync.histories import Histories, Step
 from prism_client.sync.recordings import Recordings
 from prism_client.sync.sandbox import Sandbox
@@ -198,14 +198,14 @@ class Prism(HintsMixin):
         Raises:
             PrismError: One of them cannot be created. No sandbox remains.
         """
-        return [
-            Sandbox(each)
-            for each in run(
+        return wrap_each(
+            Sandbox,
+            lambda: run(
                 self._async.create_many(
                     count, image, all_or_nothing=all_or_nothing, spread=spread, **options
                 )
-            )
-        ]
+            ),
+        )
 
     def delete_many(self, sandboxes: Iterable[Sandbox | SandboxInfo]) -> None:
         """Delete sandboxes with few calls, such as those of `create_many` or of `sandboxes`."""
@@ -233,10 +233,11 @@ class Prism(HintsMixin):
 
         Raises:
             NotFoundError: The sandbox has no history, or its history has expired.
+            IncompleteListError: Steps may be missing. Its `result` has those that were found.
         """
-        return [
-            Step(each) for each in run(self._async.history(sandbox, first=first, search=search))
-        ]
+        return wrap_each(
+            Step, lambda: run(self._async.history(sandbox, first=first, search=search))
+        )
 
     def build(
         self,
@@ -332,8 +333,11 @@ class Prism(HintsMixin):
 
         Args:
             labels: Return only sandboxes that have all these labels.
-            all_regions: Return the sandboxes of all reachable regions. A warning is logged for each
-                unreachable region; see also `regions`.
+            all_regions: Return the sandboxes of all regions.
+
+        Raises:
+            IncompleteListError: A region is unreachable. Its `result` has the sandboxes of the
+                other regions; see also `regions`.
         """
         return run(self._async.sandboxes(labels=labels, all_regions=all_regions))
 

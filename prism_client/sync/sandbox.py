@@ -16,7 +16,7 @@ from prism_client.aio.options import (
 from prism_client.aio.results import Result, Usage
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
 from prism_client.hints import HintsMixin
-from prism_client.sync.event_loop import enter, run
+from prism_client.sync.event_loop import enter, run, wrap_each
 from prism_client.sync.exec import Exec
 from prism_client.sync.files import Files
 from prism_client.sync.histories import Step
@@ -564,7 +564,7 @@ class Sandbox(HintsMixin):
 
     def history(self, *, first: int = 0, search: str = "") -> list[Step]:
         """Return the steps of the sandbox so far, as `Prism.history` does."""
-        return [Step(each) for each in run(self._async.history(first=first, search=search))]
+        return wrap_each(Step, lambda: run(self._async.history(first=first, search=search)))
 
     def restore(self, snapshot: str | int | SnapshotInfo) -> list[str]:
         """Replace all files by those of a snapshot, and start the sandbox again.
@@ -606,10 +606,9 @@ class Sandbox(HintsMixin):
         Raises:
             PrismError: One of them cannot be created. No new sandbox remains.
         """
-        return [
-            Sandbox(each)
-            for each in run(self._async.fork(count, with_memory=with_memory, **options))
-        ]
+        return wrap_each(
+            Sandbox, lambda: run(self._async.fork(count, with_memory=with_memory, **options))
+        )
 
     def delete(self) -> None:
         """Delete the sandbox with its files. Does nothing if it does not exist any more."""

@@ -76,9 +76,12 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     ) -> pb.ListHistoriesResponse:
         """Return a page of the histories that match."""
         request.page_size = validation.parse_page_size(request.page_size)
-        reply, warning = await self._searcher.search("page", await self._owner(context), request)
+        reply, missing = await self._searcher.search("page", await self._owner(context), request)
         response = pb.ListHistoriesResponse(
-            next_page_token=reply.next_page_token, total_size=reply.total, warning=warning
+            next_page_token=reply.next_page_token,
+            total_size=reply.total,
+            warning=missing.warning,
+            is_limited=missing.is_limited,
         )
         for number, (_, _, data) in enumerate(reply.found, 1):
             response.histories.append(_describe(self._api.machine(), decode_episode(data)))
@@ -90,9 +93,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         self, request: pb.CountHistoriesRequest, context: Context
     ) -> pb.CountHistoriesResponse:
         """Count the histories with each label."""
-        reply, warning = await self._searcher.search("count", await self._owner(context), request)
+        reply, missing = await self._searcher.search("count", await self._owner(context), request)
         response = pb.CountHistoriesResponse.FromString(reply.response)
-        response.warning = warning
+        response.warning = missing.warning
         return response
 
     async def SummarizeHistories(
@@ -100,9 +103,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     ) -> pb.SummarizeHistoriesResponse:
         """Return statistics of the histories that match."""
         owner = await self._owner(context)
-        reply, warning = await self._searcher.search("summarize", owner, request)
+        reply, missing = await self._searcher.search("summarize", owner, request)
         response = pb.SummarizeHistoriesResponse.FromString(reply.response)
-        response.warning = warning
+        response.warning = missing.warning
+        response.is_limited = missing.is_limited
         return response
 
     async def GetHistory(self, request: pb.GetHistoryRequest, context: Context) -> pb.History:
@@ -145,7 +149,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
                 if len(row.streams) == 1 or error.reason == StepPendingError.reason:
                     raise
                 failure = failure or error
-            response.warning = response.warning or answer.warning
+            # An outage matters more than a limit, because a repeat can find more.
+            if answer.warning and (response.is_limited or not response.warning):
+                response.warning = answer.warning
+                response.is_limited = answer.is_limited
             if answer.steps:
                 response.steps.extend(answer.steps)
                 if answer.next_page_token or stream is not row.streams[-1]:
@@ -187,8 +194,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         answer = await call_agent(call, node.name)
         outdated = readers.why_outdated(self._api.machine(), log, node)
         answer.warning = answer.warning[:500]
-        if outdated and stream.last_step is None and not answer.warning:
+        if outdated and stream.last_step is None and (answer.is_limited or not answer.warning):
             answer.warning = outdated
+            answer.is_limited = False
         return answer
 
     async def AnnotateHistory(

@@ -11,7 +11,13 @@ from google.protobuf.message import Message
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import RequestStream
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_client.errors import IncompleteListError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NodeUnreachableError,
+    PrismError,
+    WrongStateError,
+)
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
 from prism_contract.numerals import is_integer, parse_decimal, parse_integer
@@ -23,7 +29,7 @@ from prism_gateway.responses import (
     wait_for_disconnect,
 )
 from prism_gateway.rest.commands import ResponseChecker, run_command
-from prism_gateway.rest.errors import describe_error, to_text
+from prism_gateway.rest.errors import describe_error, send_api_error, to_text
 from prism_gateway.rest.messages import write_json
 from prism_gateway.rest.routes import Route
 
@@ -54,12 +60,14 @@ class Call:
         route: The RPC.
         requests: The messages to send. Only the RPCs with a stream of requests can have several.
         timeout: Limit for the call in seconds, as the client has sent it; or empty.
+        allows_partial: Whether the client accepts an incomplete search as a success.
     """
 
     connection: Connection
     route: Route
     requests: Sequence[Message] = ()
     timeout: str = ""
+    allows_partial: bool = False
 
     async def answer(self, send: Send) -> None:
         """Make a call with one response, and respond with its JSON.
@@ -70,7 +78,11 @@ class Call:
         request = self.requests[0]
         add_request_id(request)
         response = await self.connection.call(self.route.find_stub, request, self._timeout_s())
-        await send_response(send, 200, await write_json(response))
+        body = await write_json(response)
+        if self.route.is_search and response.warning and not self.allows_partial:
+            await send_api_error(send, _incomplete(response), result=body)
+        else:
+            await send_response(send, 200, body)
 
     def _timeout_s(self) -> float | None:
         if not self.timeout:
@@ -136,6 +148,15 @@ class Call:
         await run_until_first_ends(
             send_all(), wait_for_disconnect(receive), events.send_keepalives()
         )
+
+
+def _incomplete(response: Any) -> PrismError:
+    """Return the error for the response of a search that has a warning."""
+    is_limited = getattr(response, "is_limited", False)
+    text = f"the search is incomplete: {response.warning}"
+    error = IncompleteListError(text, response, is_limited=is_limited)
+    # The class decides the HTTP status.
+    return (WrongStateError if is_limited else NodeUnreachableError)(text, reason=error.reason)
 
 
 class _EventSender:

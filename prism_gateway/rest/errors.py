@@ -69,15 +69,18 @@ def _to_dict(detail: Any) -> dict[str, Any]:
         return {"@type": detail.type_url}
 
 
-async def send_api_error(send: Send, error: PrismError) -> None:
-    """Send an error response."""
+async def send_api_error(send: Send, error: PrismError, *, result: bytes = b"") -> None:
+    """Send an error response, with the JSON of a partial result if there is one."""
     status, body = describe_error(error)
     headers = []
     if error.retry_after_s is not None:
         headers.append((b"retry-after", str(math.ceil(error.retry_after_s)).encode()))
     if status == 401:
         headers.append((b"www-authenticate", b"Bearer"))
-    await send_response(send, status, to_text(body).encode(), headers=headers)
+    text = to_text(body).encode()
+    if result:  # it can be large, so it is not parsed again
+        text = b'%s,"result":%s}' % (text.removesuffix(b"}"), result)
+    await send_response(send, status, text, headers=headers)
 
 
 def to_text(body: dict[str, Any]) -> str:

@@ -78,7 +78,8 @@ _ERROR: Final[Schema] = {
                     "items": _DETAIL,
                 },
             },
-        }
+        },
+        "result": {"type": "object", "description": "What an incomplete search has found."},
     },
 }
 _END: Final[Schema] = {
@@ -106,6 +107,13 @@ _PARAMETERS: Final[dict[str, Schema]] = {
         "description": "Limit for the call in seconds. Default: 30; 600 for calls that use a "
         "sandbox or copy disks.",
         "schema": {"type": "integer", "minimum": 1, "maximum": 3600},
+    },
+    "AllowPartial": {
+        "name": "Prism-Allow-Partial",
+        "in": "header",
+        "description": "With true, an incomplete search has the status 200 and a `warning`. "
+        "Otherwise it is an error, whose body has the response as `result`.",
+        "schema": {"type": "boolean"},
     },
     "KnownRecoveries": {
         "name": "Prism-Known-Recoveries",
@@ -223,6 +231,8 @@ class _Writer:
         yield {"$ref": "#/components/parameters/Project"}
         yield {"$ref": "#/components/parameters/Region"}
         yield {"$ref": "#/components/parameters/KnownRecoveries"}
+        if route.is_search:
+            yield {"$ref": "#/components/parameters/AllowPartial"}
         if not route.rpc.server_streaming and not route.rpc.client_streaming:
             yield {"$ref": "#/components/parameters/Timeout"}
         elif not route.is_download and not route.is_upload:

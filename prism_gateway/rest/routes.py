@@ -46,6 +46,7 @@ SERVICES: Final[dict[str, ServiceDescriptor]] = {
     "cluster": cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"],
     "joining": join_pb2.DESCRIPTOR.services_by_name["JoinService"],
 }
+_SEARCHES: Final = ("ListHistories", "CountHistories", "SummarizeHistories", "ListSteps")
 VARIABLE: Final = re.compile(r"\{([\w.]+)(=\*\*)?\}")
 
 
@@ -74,6 +75,11 @@ class Route:
     def is_public(self) -> bool:
         """Whether the RPC needs no token, because people log in with it."""
         return self.service == "logins"
+
+    @property
+    def is_search(self) -> bool:
+        """Whether a `warning` in the response means that it is incomplete."""
+        return self.rpc.name in _SEARCHES
 
     @property
     def is_upload(self) -> bool:

@@ -144,7 +144,8 @@ async def _answer(
         memory.resize(len(body))
         requests = await convert(len(body), partial(read_requests, route, body))
     _set_fields(requests[0], scope, variables)
-    call = Call(connection, route, requests, headers.get("prism-timeout"))
+    allows_partial = headers.get("prism-allow-partial").strip().lower() == "true"
+    call = Call(connection, route, requests, headers.get("prism-timeout"), allows_partial)
     if route.is_upload:
         await upload(call, receive, send)
     elif route.is_download:

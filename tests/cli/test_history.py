@@ -127,7 +127,7 @@ def test_the_programs_that_a_recovery_has_ended_are_not_running(
     assert b"Ended programs" in inline("history", "web", "1").stdout
 
 
-def test_a_warning_of_an_earlier_page_is_printed_once(
+def test_a_warning_of_an_earlier_page_fails_the_list_after_its_steps(
     inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def list_steps(request: pb.ListStepsRequest) -> pb.ListStepsResponse:
@@ -140,7 +140,9 @@ def test_a_warning_of_an_earlier_page_is_printed_once(
 
     fake.steps = [command(7, "make")]
     monkeypatch.setattr(fake, "ListSteps", list_steps)
-    assert inline("history", "web", "--search", "make").stderr.count(b"no answer") == 1
+    done = inline("history", "web", "--search", "make", status=1)
+    assert done.stdout.count(b"make") == 3
+    assert done.stderr.count(b"no answer") == 1
     unread = inline("history", "web", "2", status=1).stderr
     assert b"no answer" in unread
     assert b"it is lost" not in unread

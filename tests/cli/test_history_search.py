@@ -12,7 +12,7 @@ import yaml
 from google.protobuf import empty_pb2
 from prism.history.v1 import history_pb2 as pb
 
-from prism_client import Prism
+from prism_client import IncompleteListError, Prism, Step
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from tests.cli.runners import Run
 from tests.cli.steps import command
@@ -62,17 +62,52 @@ def test_an_incomplete_search_fails_after_its_results(
     assert b"is incomplete: a node is down" in done.stderr
 
 
-def test_the_sdk_keeps_and_logs_the_warning_of_any_page(
-    fake: FakePrism, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_sdk_fails_with_its_results_after_a_warning_of_any_page(fake: FakePrism) -> None:
     add_histories(fake, 1005)
     fake.search_warning = "a node is down"
     with Prism(fake.address) as prism:
-        found = prism.histories.list(limit=1002)
+        with pytest.raises(IncompleteListError, match="a node is down") as raised:
+            prism.histories.list(limit=1002)
+        fake.search_warning = ""
+        assert len(prism.histories.list(limit=1002)) == 1002
+    assert raised.value.origin == "cluster"
+    found = raised.value.result
     assert len(found) == 1002
     assert found.total_size == 1005
     assert found.warning == "a node is down"
-    assert "a node is down" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("are_limited", "origin", "retry"),
+    [
+        ([True], "caller", None),
+        ([True, False], "cluster", "repeat"),
+        ([False, True], "cluster", "repeat"),
+    ],
+)
+def test_missing_steps_are_an_error_whose_origin_tells_a_limit_from_an_outage(
+    fake: FakePrism,
+    monkeypatch: pytest.MonkeyPatch,
+    are_limited: list[bool],
+    origin: str,
+    retry: str | None,
+) -> None:
+    def list_steps(request: pb.ListStepsRequest) -> pb.ListStepsResponse:
+        number = int(request.page_token or 0)
+        page = pb.ListStepsResponse(steps=[command(number, "make")])
+        if number < len(are_limited):
+            page.next_page_token = str(number + 1)
+            page.warning = f"problem {number}"
+            page.is_limited = are_limited[number]
+        return page
+
+    fake.steps = [command(0, "make")]
+    monkeypatch.setattr(fake, "ListSteps", list_steps)
+    with Prism(fake.address) as prism, pytest.raises(IncompleteListError) as raised:
+        prism.history("web", search="make")
+    assert raised.value.origin == origin
+    assert raised.value.retry == retry
+    assert [type(it) for it in raised.value.result] == [Step] * (len(are_limited) + 1)
 
 
 def test_scores_are_numbers(inline: Run, fake: FakePrism) -> None:

@@ -9,7 +9,7 @@ import pytest
 from prism.history.v1 import history_pb2 as pb
 from prism.history.v1 import history_pb2_grpc
 
-from prism_client import AsyncSandbox, InvalidArgumentError
+from prism_client import AsyncSandbox, IncompleteListError, InvalidArgumentError
 from tests import needs
 from tests.rigs.cluster import Cluster
 from tests.rigs.saved_images import APP, BASE, archive
@@ -81,6 +81,9 @@ async def test_a_step_has_all_paths_of_its_diff_and_a_search_sees_them(tmp_path:
         deep = "/".join(["d" * 250] * 10)
         await sandbox.exec(f"mkdir -p /a/{deep} /b/{deep}; mv /a /b/{deep}", check=True)
         assert "changed paths of step 7" in list_steps(cluster, sandbox, search="x").warning
+        with pytest.raises(IncompleteListError, match="not all of its changes") as raised:
+            await cluster.prism.histories.list(changed="/b/*/nothing")
+        assert raised.value.origin == "caller"
 
 
 async def test_the_kept_output_is_an_option_and_a_search_says_what_was_cut(tmp_path: Path) -> None:
@@ -94,7 +97,10 @@ async def test_the_kept_output_is_an_option_and_a_search_says_what_was_cut(tmp_p
             await sandbox.exec("head -c 3M /dev/urandom | tee out")
             data = await sandbox.files.read_bytes("out")
             assert list_steps(cluster, sandbox).steps[1].output == data[len(data) - size :]
-            assert "output of step 1" in list_steps(cluster, sandbox, search="x").warning
+            with pytest.raises(IncompleteListError, match="output of step 1") as raised:
+                await sandbox.history(search="in no step")
+            assert raised.value.origin == "caller"
+            assert len(await sandbox.history(search="urandom")) == 1
             await sandbox.delete()
         with pytest.raises(InvalidArgumentError, match="history_output"):
             await cluster.prism.create(history="1h", history_output="513Ki")

@@ -9,7 +9,7 @@ import pytest
 from grpc.aio import AioRpcError
 
 from prism_agent.storage.journal import Journal
-from prism_client import AsyncSandbox
+from prism_client import AsyncSandbox, IncompleteListError
 from tests import needs
 from tests.integration.recoveries import drain
 from tests.integration.replication import replicated
@@ -132,6 +132,10 @@ async def test_a_history_can_be_read_without_the_steps_that_only_a_lost_node_has
         page = cluster.control.call("ListSteps", sandbox=sandbox.id)
         assert [it.number for it in page.steps] == [1_000_000]
         assert "on node one, which is LOST" in page.warning
+        with pytest.raises(IncompleteListError) as raised:
+            await sandbox.history()
+        assert raised.value.origin == "cluster"
+        assert [it.number for it in raised.value.result] == [1_000_000]
         await cluster.agents["one"].start()
         steps = partial(cluster.control.call, "ListSteps", sandbox=sandbox.id)
         wait_for("the node is back", lambda: not steps().warning)

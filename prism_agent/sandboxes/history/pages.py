@@ -32,7 +32,12 @@ def read_page(
     """Return a page of the steps of a stream. Blocks, and raises like `LogReader`."""
     entries = [it for it in entries_in(log, stream) if it.number >= page.first_step]
     response = pb.ListStepsResponse()
-    warnings = _why_incomplete(entries, page)
+    faults = []
+    limits = []
+    if (page.search or page.all_paths) and _has_lost_steps(entries):
+        faults.append("some steps were lost")
+    # What a step lacks does not matter for a search that has found it.
+    unmatched = []
     reader = PathReader(log)
     size = 0
     end_s = time.monotonic() + _SEARCH_S
@@ -42,16 +47,17 @@ def read_page(
         if len(response.steps) >= page.page_size or time.monotonic() > end_s:
             response.next_page_token = str(entry.number)
             if not response.steps:
-                warnings.append(f"the search took too long, and ended before step {entry.number}")
+                faults.append(f"the search took too long, and ended before step {entry.number}")
             break
         step = parse_step(record)
         paths = reader.read(record, step) if text or wants_all else ()
         found = [it for it in paths if text in it] if text else []
         if not (found or text in step.output or any(page.search in it for it in step.argv)):
+            unmatched.append(entry)
             continue
         if wants_all:
             if not _set_paths(step, paths):
-                warnings.append(f"step {step.number} has more changed paths than fit into a page")
+                limits.append(f"step {step.number} has more changed paths than fit into a page")
         elif found and (page.brief or record.path_chunks):  # the matches come first, so they stay
             others = [it for it in paths[: texts.PATHS_MAX] if text not in it]
             _set_paths(step, (found + others)[: texts.PATHS_MAX])
@@ -61,7 +67,9 @@ def read_page(
             response.next_page_token = str(entry.number)
             break
         response.steps.append(step)
-    response.warning = "; ".join(warnings)
+    limits += _why_incomplete(entries if page.all_paths else unmatched, page)
+    response.warning = "; ".join(faults + limits)
+    response.is_limited = bool(limits) and not faults
     return response
 
 
@@ -76,14 +84,15 @@ def _set_paths(step: pb.Step, paths: Sequence[bytes]) -> bool:
     return True
 
 
+def _has_lost_steps(entries: Sequence[Entry]) -> bool:
+    return bool(entries) and entries[-1].number - entries[0].number >= len(entries)
+
+
 def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> list[str]:
-    """Return what the log lacks for a search, or for a list of all paths."""
+    """Return what these steps lack for a search, or for a list of all paths."""
     reasons = []
-    if page.search or page.all_paths:
-        if gaps := [it for it in entries if has_unknown_changes([it])]:
-            reasons.append(f"not all changed paths of {_name(gaps)} were recorded")
-        if entries and entries[-1].number - entries[0].number >= len(entries):
-            reasons.append("some steps were lost")
+    if gaps := [it for it in entries if has_unknown_changes([it])]:
+        reasons.append(f"not all changed paths of {_name(gaps)} were recorded")
     if page.search and (cut := [it for it in entries if it.flags & segment.LACKS_TEXT]):
         reasons.append(f"only a part of the command or the output of {_name(cut)} was kept")
     return reasons

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import compress
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -117,6 +118,29 @@ def streams_of(rows: Iterable[HistoryRow]) -> list[Stream]:
     return [stream for row in rows for stream in row.streams]
 
 
+@dataclass(slots=True)
+class Missing:
+    """Why a search may be incomplete.
+
+    Attributes:
+        faults: What the cluster could not read.
+        limits: What was not kept, or is too much for one search.
+    """
+
+    faults: list[str] = field(default_factory=list)
+    limits: list[str] = field(default_factory=list)
+
+    @property
+    def warning(self) -> str:
+        """All reasons; empty if the search is complete."""
+        return "; ".join(self.faults + self.limits)
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether there are only limits."""
+        return bool(self.limits) and not self.faults
+
+
 class Searcher:
     """Gives the index what only the state and the nodes know, and lets it answer."""
 
@@ -128,12 +152,12 @@ class Searcher:
         self._finished_bytes = 0
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
+    async def search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, Missing]:
         """Return the reply of the index, and why it may be incomplete. Raises a PrismError."""
         async with self._turns.setdefault(owner, asyncio.Semaphore(_SEARCHES_MAX)):
             return await self._search(method, owner, request)
 
-    async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
+    async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, Missing]:
         labels = set(validate_labels(request.label_selector, "label_selector").items())
         machine = self._api.machine()
         now_ms = time.time_ns() // 1_000_000
@@ -141,7 +165,7 @@ class Searcher:
         rows = [*machine.histories.of_owner(owner).values()]
         parts = machine.histories.archive.of_owner(owner)
         if not (rows or parts) and isinstance(request, pb.CountHistoriesRequest):
-            return Reply(), ""
+            return Reply(), Missing()
         are_wanted = await collect(
             (it.streams or it.expire_ms) and labels <= {*it.spec.labels} for it in rows
         )
@@ -151,17 +175,17 @@ class Searcher:
         episodes = (encode_episode(episode_of(machine, it, summaries)) for it in rows)
         recent = await collect(episodes)
         query = Query(method, request.SerializeToString(), owner, now_ms, parts, recent)
-        warnings: list[str] = []
+        missing = Missing()
         if pattern and not isinstance(request, pb.CountHistoriesRequest):
-            query.matches, warnings = await self._ask_nodes(query, request)
+            query.matches, missing = await self._ask_nodes(query, request)
         reply = await self._api.index.ask(query)
-        if missing := set(reply.parts):
-            count = sum(it.remaining for it in parts if it.id in missing)
-            why = ", and some could not be read" if missing & self._api.index.unreadable else ""
-            warnings.append(f"up to {count:,} archived histories are not indexed yet{why}")
+        if parts_left := set(reply.parts):
+            count = sum(it.remaining for it in parts if it.id in parts_left)
+            why = ", and some could not be read" if parts_left & self._api.index.unreadable else ""
+            missing.faults.append(f"up to {count:,} archived histories are not indexed yet{why}")
         if reply.warning:
-            warnings.append(reply.warning)
-        return reply, "; ".join(warnings)
+            missing.faults.append(reply.warning)
+        return reply, missing
 
     async def _summarize(
         self, rows: Sequence[HistoryRow], *, with_paths: bool
@@ -189,8 +213,8 @@ class Searcher:
 
     async def _ask_nodes(
         self, query: Query, request: pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest
-    ) -> tuple[list[str], list[str]]:
-        """Search the steps where the index has only a directory. Return ids, and warnings."""
+    ) -> tuple[list[str], Missing]:
+        """Search the steps where the index has only a directory. Return the ids that match."""
         selection = pb.ListHistoriesRequest(
             label_selector=request.label_selector, filter=request.filter, changed=request.changed
         )
@@ -201,22 +225,25 @@ class Searcher:
             self._api, streams_of(rows), _NODES_TIMEOUT_S, changed=request.changed
         )
         matches = []
-        unknown = []
-        warnings = []
+        unread = []
+        unrecorded = []
+        missing = Missing()
         for row in rows:
             own = [found[it] for it in row.streams]
             if any(it.has_match for it in own):
                 matches.append(row.id)
-            elif any(it.problem or it.has_unknown_changes for it in own):
-                why = max(it.problem for it in own) or "not all of its changes were recorded"
-                unknown.append(f"{row.id}: {why}")
-        if unknown:
-            warnings.append(f"{len(unknown):,} more may have changed such a path ({unknown[0]})")
+            elif any(it.problem for it in own):
+                unread.append(f"{row.id}: {max(it.problem for it in own)}")
+            elif any(it.has_unknown_changes for it in own):
+                unrecorded.append(f"{row.id}: not all of its changes were recorded")
+        for unknown, reasons in ((unread, missing.faults), (unrecorded, missing.limits)):
+            if unknown:
+                reasons.append(f"{len(unknown):,} more may have changed such a path ({unknown[0]})")
         if reply.parts:
-            warnings.append("the steps of some archived histories were not searched")
+            missing.faults.append("the steps of some archived histories were not searched")
         if reply.total > len(rows):
-            warnings.append(
+            missing.limits.append(
                 f"{reply.total - len(rows):,} histories with very many changes were not searched "
                 "completely: begin the pattern with a longer directory, or select fewer histories"
             )
-        return matches, warnings
+        return matches, missing

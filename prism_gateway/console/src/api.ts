@@ -132,6 +132,8 @@ export async function request(
       headers: {
         ...(isJson && { "content-type": "application/json" }),
         ...(timeoutS && { "prism-timeout": String(timeoutS) }),
+        // The pages show the warning of an incomplete search above its results.
+        "prism-allow-partial": "true",
       },
       body: isJson ? JSON.stringify(body) : (body as BodyInit | undefined),
     });

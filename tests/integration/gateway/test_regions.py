@@ -19,7 +19,7 @@ from prism.access.v1 import access_pb2, access_pb2_grpc
 
 from prism_cli.ssh.hosts import is_region
 from prism_cli.terminal.errors import CliError
-from prism_client import Prism
+from prism_client import IncompleteListError, Prism
 from prism_client.config import load_config
 from prism_daemon_base import tickets, tokens
 from tests import needs
@@ -210,12 +210,19 @@ def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path:
         try:
             regions.call("POST", "/v1/sandboxes", {"name": "api", "waitForNode": True})
             wait_for_text(listed, "east/api")
-            found = prism.sandboxes(all_regions=True)
+            with pytest.raises(IncompleteListError, match="region west") as raised:
+                prism.sandboxes(all_regions=True)
+            found = raised.value.result
             assert [(each.region, each.name) for each in found] == [("east", "api")]
             wait_for_text(listed, "region west has not answered since")
             wait_for_text(measured, "last known state")
             # The commands can give up on west before east does.
             wait_for("the problem", lambda: has_problems(prism) == [False, True])
+            for words in (["ls"], ["sandbox", "top"]):
+                command = regions.command(*words, "--all-regions")
+                done = subprocess.run(**command, capture_output=True, check=False)
+                assert done.returncode == 1
+                assert "the list is incomplete: it lacks west" in str(done.stderr)
             assert regions.ask("GET", "/e2b/sandboxes").headers["prism-silent-regions"] == "west"
             page.get_by_text("The region west has not answered since").wait_for()
             for name in ("api", "web"):

@@ -520,12 +520,17 @@ class ListHistoriesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     TOTAL_SIZE_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    IS_LIMITED_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     total_size: _builtins.int
     """Total number of histories on all pages."""
     warning: _builtins.str
     """Why histories may be missing. Empty if the search is complete."""
+    is_limited: _builtins.bool
+    """Whether `warning` comes only from limits of what is kept or searched, and from no outage. A
+    repeat then has the same result.
+    """
     @_builtins.property
     def histories(self) -> _containers.RepeatedCompositeFieldContainer[Global___History]:
         """The histories."""
@@ -537,10 +542,11 @@ class ListHistoriesResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         total_size: _builtins.int = ...,
         warning: _builtins.str = ...,
+        is_limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["histories", b"histories", "next_page_token", b"next_page_token", "total_size", b"total_size", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["histories", b"histories", "is_limited", b"is_limited", "next_page_token", b"next_page_token", "total_size", b"total_size", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -795,6 +801,7 @@ class SummarizeHistoriesResponse(_message.Message):
     PATHS_FIELD_NUMBER: _builtins.int
     PATH_SAMPLE_SIZE_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    IS_LIMITED_FIELD_NUMBER: _builtins.int
     score: _builtins.str
     """The `score` that was used. Empty if there is none."""
     group_by: _builtins.str
@@ -806,6 +813,8 @@ class SummarizeHistoriesResponse(_message.Message):
     path_sample_size: _builtins.int
     """Not 0 if `paths` counts only a random sample of the histories: the size of that sample."""
     warning: _builtins.str
+    """As in ListHistoriesResponse."""
+    is_limited: _builtins.bool
     """As in ListHistoriesResponse."""
     @_builtins.property
     def total(self) -> Global___Statistics:
@@ -846,10 +855,11 @@ class SummarizeHistoriesResponse(_message.Message):
         paths: _abc.Iterable[Global___PathCount] | None = ...,
         path_sample_size: _builtins.int = ...,
         warning: _builtins.str = ...,
+        is_limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_s", b"bucket_s", "buckets", b"buckets", "group_by", b"group_by", "group_count", b"group_count", "group_keys", b"group_keys", "groups", b"groups", "path_sample_size", b"path_sample_size", "paths", b"paths", "score", b"score", "score_keys", b"score_keys", "total", b"total", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_s", b"bucket_s", "buckets", b"buckets", "group_by", b"group_by", "group_count", b"group_count", "group_keys", b"group_keys", "groups", b"groups", "is_limited", b"is_limited", "path_sample_size", b"path_sample_size", "paths", b"paths", "score", b"score", "score_keys", b"score_keys", "total", b"total", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1144,12 +1154,15 @@ class ListStepsResponse(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    IS_LIMITED_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     warning: _builtins.str
     """Why steps may be missing, for example because the node is unreachable; or what `search` or
     `all_paths` could not see. Empty if the result is complete.
     """
+    is_limited: _builtins.bool
+    """As in ListHistoriesResponse."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
         """The steps."""
@@ -1160,10 +1173,11 @@ class ListStepsResponse(_message.Message):
         steps: _abc.Iterable[Global___Step] | None = ...,
         next_page_token: _builtins.str = ...,
         warning: _builtins.str = ...,
+        is_limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "steps", b"steps", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_limited", b"is_limited", "next_page_token", b"next_page_token", "steps", b"steps", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -182,8 +182,9 @@ async def test_a_search_that_needs_unreachable_steps_has_a_warning(
     leader = leader_with(StreamSummary(problem="the node restarts"))
     with (database := Database(tmp_path / "index")).connection:
         leader.api.index.ask.side_effect = lambda query: answer(database, query)
-        _, warning = await Searcher(leader.api).search(method, "", asked)
-    assert "the node restarts" in warning
+        _, missing = await Searcher(leader.api).search(method, "", asked)
+    assert "the node restarts" in missing.warning
+    assert not missing.is_limited
 
 
 async def test_unreadable_parts_do_not_keep_later_ones_from_expiring(

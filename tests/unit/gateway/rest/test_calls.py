@@ -1,12 +1,14 @@
 """Streaming calls of the REST API, against fake streams."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from google.protobuf.message_factory import GetMessageClass
+from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.streams.requests import RequestStream
@@ -50,6 +52,35 @@ async def test_output_is_read_while_input_is_sent(monkeypatch: pytest.MonkeyPatc
 async def test_input_for_a_detached_command_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidArgumentError, match="detach"):
         await run_cat(monkeypatch, pb.ExecStart(detach=True))
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "status", "origin"),
+    [
+        ("ListHistories", {}, 503, "cluster"),
+        ("CountHistories", {}, 503, "cluster"),
+        ("SummarizeHistories", {"is_limited": True}, 400, "caller"),
+        ("ListSteps", {"is_limited": True}, 400, "caller"),
+    ],
+)
+async def test_an_incomplete_search_is_an_error_with_its_result(
+    name: str, fields: dict[str, bool], status: int, origin: str
+) -> None:
+    (route,) = (it for it in read_routes() if it.rpc.name == name)
+    response = getattr(history_pb2, f"{name}Response")(warning="some are missing", **fields)
+    connection = Mock(call=AsyncMock(return_value=response))
+
+    async def answer(*, allows_partial: bool) -> tuple[int, Any]:
+        send = AsyncMock()
+        request = GetMessageClass(route.rpc.input_type)()
+        await Call(connection, route, [request], allows_partial=allows_partial).answer(send)
+        start, body = (it.args[0] for it in send.call_args_list)
+        return start["status"], json.loads(body["body"])
+
+    code, failure = await answer(allows_partial=False)
+    assert code == status
+    assert failure["error"]["details"][0]["metadata"]["origin"] == origin
+    assert await answer(allows_partial=True) == (200, failure["result"])
 
 
 async def test_a_problem_at_the_start_of_an_archive_gets_an_http_status() -> None:
