@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from typing import Final
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -37,6 +38,10 @@ from prism_control.regions.image_names import is_saved_in
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 
+#: How long other nodes wait until the node that has received an object reports it. That takes up to
+#: 5 s, but a node with very many objects does not report all of them.
+_REPORT_TIMEOUT_S: Final = 30.0
+
 
 @dataclass(slots=True)
 class _Transfer:
@@ -45,6 +50,7 @@ class _Transfer:
     Attributes:
         needed_by: Ids of the sandboxes and pulls on the node that wait for it. The transfer is over
             when none of them waits any more, so it needs no timer.
+        arrived_s: When the node was first found to have all the data, in the time of the loop.
     """
 
     node_id: str
@@ -52,6 +58,7 @@ class _Transfer:
     total_bytes: int
     needed_by: list[str]
     done_bytes: int = 0
+    arrived_s: float | None = None
 
     def in_progress(self) -> CopyInProgressError:
         """Return the error for other nodes that need the object. It contains the progress."""
@@ -87,7 +94,8 @@ class RegionImports:
         #: By name: a lock that is held while the name is bound, so that concurrent nodes get the
         #: same object.
         self._name_locks = WeakValueDictionary[str, asyncio.Lock]()
-        #: By reference. Finished transfers are removed when the next transfer begins.
+        #: The last transfer of each object, by reference. Those of removed objects are dropped when
+        #: the next transfer begins.
         self._transfers: dict[str, _Transfer] = {}
 
     # ── names ──
@@ -226,10 +234,10 @@ class RegionImports:
                 f"{search.note or 'it was removed or replaced there'}",
                 reason=f"{kind.upper()}_FAILED",
             )
-        if (transfer := self._transfer_to_other_node(row, reader)) is not None:
-            raise transfer.in_progress()
+        await self._check_needs_transfer(row, reader)
         found, sender = search.found
-        self._transfers = {key: it for key, it in self._transfers.items() if self.is_arriving(key)}
+        rows = self._api.machine().catalogue.rows
+        self._transfers = {key: it for key, it in self._transfers.items() if key in rows}
         self._transfers[row.reference] = _Transfer(reader.id, sender, row.size_bytes, needed_by)
         answer = (
             sources.describe_snapshot(row)
@@ -239,6 +247,35 @@ class RegionImports:
         answer.sender = sender.region
         answer.is_cache = row.kind is Kind.BUILD_CACHE
         return answer
+
+    async def _check_needs_transfer(self, row: SavedRow, reader: NodeRow) -> None:
+        """Raise CopyInProgressError if another node fetches the object, or has just received it.
+
+        The caller has found no replica. But a node reports its objects later than the start of its
+        sandboxes, and a transfer can end while the other region is asked.
+        """
+        last = self._transfers.get(row.reference)
+        if last is None or last.node_id == reader.id:
+            return
+        if self.is_arriving(row.reference) or await self._has_just_arrived(row, last):
+            raise last.in_progress()
+        if (latest := self._transfers.get(row.reference, last)) is not last:  # begun meanwhile
+            raise latest.in_progress()
+
+    async def _has_just_arrived(self, row: SavedRow, transfer: _Transfer) -> bool:
+        node = self._api.machine().node(transfer.node_id)
+        if node is None or node.state is not NodeState.READY:
+            return False
+        try:
+            found, _ = await sources.check_node_has_object(self._api, row, node)
+        except PrismError:
+            return False
+        if not found.is_complete:
+            return False
+        now_s = asyncio.get_running_loop().time()
+        if transfer.arrived_s is None:
+            transfer.arrived_s = now_s
+        return now_s - transfer.arrived_s < _REPORT_TIMEOUT_S
 
     def read(self, row: SavedRow, request: pb.ReadChunksRequest) -> AsyncIterator[bytes] | None:
         """Return the encoded chunks from another region; None if the reader has no transfer."""
