@@ -9,7 +9,7 @@ import pytest
 from prism_agent.data.logs.replica import LocalReplica, StoredReplica, count_segments
 from prism_agent.data.logs.segment import FIRST_PACK, footer_bytes
 from prism_agent.linux.mounts import mount_tmpfs, unmount
-from prism_client import AsyncSandbox, PrismError
+from prism_client import AsyncSandbox, IncompleteListError, PrismError
 from prism_contract.limits import MIB
 from tests import needs
 from tests.integration.recoveries import HistoryLab, held, recovered
@@ -153,7 +153,9 @@ async def test_a_sandbox_that_keeps_rewriting_a_file_gets_steps_again(
 
             async def has_files() -> bool:
                 await sandbox.exec("true")
-                return not (await sandbox.history())[-1].gap
+                with contextlib.suppress(IncompleteListError):  # no room even for a gap
+                    return not (await sandbox.history())[-1].gap
+                return False
 
             await sandbox.exec("head -c 4M /dev/urandom > large")
             first = await sandbox.files.read_bytes("large")
