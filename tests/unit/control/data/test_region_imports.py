@@ -14,7 +14,7 @@ from tests.rigs.state_builders import register
 
 
 @pytest.mark.parametrize("has_arrived", [False, True])
-async def test_a_second_node_fetches_only_after_the_first_has_given_up_or_never_reports(
+async def test_a_second_node_fetches_only_after_the_first_has_given_up(
     monkeypatch: pytest.MonkeyPatch, has_arrived: bool
 ) -> None:
     leader = Leader()
