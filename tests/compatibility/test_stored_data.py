@@ -18,7 +18,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from prism_client import Prism, Sandbox
+from prism_client import IncompleteListError, Prism, Sandbox
 from prism_client.config import load_config
 from prism_contract.data_format import DATA_FORMAT
 from prism_contract.rpc.status import RemoteError
@@ -159,7 +159,12 @@ def check_snapshots(prism: Prism, **options: Any) -> None:
 
 
 def check_history(prism: Prism, name: str, **options: Any) -> None:
-    steps = prism.history(name)
+    try:
+        steps = prism.history(name)
+    except IncompleteListError as error:  # the node of a backup may have had more steps
+        if "node" not in options:
+            raise
+        steps = error.result
     assert steps[2].command == "echo two >> /answer; echo printed; exit 3"
     assert steps[2].exit_code == 3
     assert steps[2].output == "printed\n"

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from prism_client import AsyncPrism, NotFoundError, PrismError
+from prism_client import AsyncPrism, IncompleteListError, NotFoundError, PrismError
 from tests.soak.journal import Journal
 from tests.soak.testbed import Testbed
 
@@ -134,7 +134,10 @@ class Auditor:
         await asyncio.sleep(3 * self._hour_s)
 
         async def read() -> str:
-            steps = await self._prism.history(key, first=number)
+            try:
+                steps = await self._prism.history(key, first=number)
+            except IncompleteListError as error:  # only this step matters
+                steps = error.result
             if not steps or steps[0].number != number:  # a list leaves out unreachable streams
                 raise PrismError(f"{key}: the step {number} is lost")
             return await steps[0].snapshot.files.read("a")
