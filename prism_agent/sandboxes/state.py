@@ -182,7 +182,8 @@ class AgentState:
         if handle is None:
             if sandbox.phase in (Phase.QUEUED, Phase.DELETED):
                 return None
-            handle = self.add_handle(Record(sandbox.wanted, sandbox.phase))
+            moved_s = time.time() if sandbox.wanted.is_recovering else 0.0
+            handle = self.add_handle(Record(sandbox.wanted, sandbox.phase, moved_s=moved_s))
         record = handle.record
         old_phase = record.phase
         if record.update(sandbox) or is_new:

@@ -38,7 +38,7 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     resuming_epoch: int = 0
     #: If it was moved here with a history: the number of its next step at that time.
     next_step: int = 0
-    #: Wall clock time at which it was moved here, without its earlier output; 0 if it was not.
+    #: Wall clock time at which it was moved or recovered here, without its earlier output, or 0.
     moved_s: float = 0.0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()

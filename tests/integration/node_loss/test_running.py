@@ -119,6 +119,8 @@ async def _the_logs_have_shown_it(lab: Lab, fault: Fault) -> None:
         await anext(logs)
     await fault()
     await fails(sandbox, call, "sleep 600` was interrupted")
+    later = _stream(sandbox, "StreamLogs", pb.StreamLogsRequest(sandbox=sandbox.id))
+    assert "output of commands on an earlier node" in str([it async for it in later])
 
 
 async def _a_port_has_served(lab: Lab, fault: Fault) -> None:
