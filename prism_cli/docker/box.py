@@ -26,8 +26,8 @@ from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredErro
 _START_TIMEOUT_S: Final = 3600.0
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
-#: Attempts to copy the changes of an exec back. Other programs can remove files during each.
-_PULLS_MAX: Final = 3
+#: Attempts to copy bind mounts for a command. Other programs can remove files during each.
+_COPIES_MAX: Final = 3
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
 
 
@@ -63,8 +63,9 @@ class Box:
             if each.kind == "bind"
         ]
         self._copying = asyncio.Lock()
-        #: The lasting problems of the last copy after an exec, which that exec has reported.
-        self._reported: list[str] = []
+        #: The lasting problems of the last copies for a command, which that command has reported.
+        self._reported_pushes: list[str] = []
+        self._reported_pulls: list[str] = []
         self._is_awake = True
         self.disk_bytes = 0
 
@@ -279,18 +280,18 @@ class Box:
                     )
         return problems
 
-    async def pull_mounts_after_exec(self) -> list[str]:
-        """Like `pull`. Return only the lasting problems and conflicts that no exec has reported.
+    async def push_mounts_before_command(self) -> None:
+        """Like `push`, so that a command does not run with outdated files unnoticed.
 
-        Otherwise one file that cannot be copied would fail all later commands.
+        Raises:
+            ClientError: There is a lasting problem that no command has reported.
         """
-        problems = await self.pull()
-        for _ in range(_PULLS_MAX - 1):
-            if any(each not in self._reported for each in problems):
-                problems = [each for each in await self.pull() if each in problems]
-        new = [each for each in problems if each not in self._reported]
-        self._reported = problems
-        return [*new, *self.take_conflicts()]
+        if problems := await _new_problems(self.push, self._reported_pushes):
+            raise ClientError("; ".join(problems))
+
+    async def pull_mounts_after_exec(self) -> list[str]:
+        """Like `pull`. Return only the lasting problems and conflicts that no exec has reported."""
+        return [*await _new_problems(self.pull, self._reported_pulls), *self.take_conflicts()]
 
     async def pull_mounts_at_exit(self) -> list[str]:
         """Like `pull`, at the end of a run. The messages include the unreported conflicts."""
@@ -309,3 +310,17 @@ class Box:
             return losses + await self.pull()
         except SandboxRestoredError as loss:
             return [*losses, loss.message]
+
+
+async def _new_problems(copy: Callable[[], Awaitable[list[str]]], reported: list[str]) -> list[str]:
+    """Copy, and return the lasting problems that are not in `reported`. Update `reported`.
+
+    Each problem is returned once: otherwise one file that cannot be copied would fail all commands.
+    """
+    problems = await copy()
+    for _ in range(_COPIES_MAX - 1):
+        if any(each not in reported for each in problems):
+            problems = [each for each in await copy() if each in problems]
+    new = [each for each in problems if each not in reported]
+    reported[:] = problems
+    return new

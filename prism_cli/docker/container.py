@@ -380,7 +380,7 @@ class Container:
             box = await self._get_box()
             if not is_new:
                 await self._unless_removed(box.wake())
-                self._context.warn(*await box.push())
+                await box.push_mounts_before_command()
             is_detached = not self.output.has_readers
             start = pb.ExecStart(
                 argv=self.settings.argv,

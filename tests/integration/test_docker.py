@@ -392,6 +392,7 @@ def test_a_container_reads_nothing_outside_of_its_mounts(
     box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=volumes)
     shell(box, f"rm -r /p/a; ln -s {tmp_path}/home /p/a; ln -sf {tmp_path}/home /etc/single")
     assert (tmp_path / "project/a").is_symlink()
+    assert b"not all files of" in box.exec_run("ls /q").output
     assert shell(box, "ls /q") == ""
     box.remove(force=True)
     assert not single.is_symlink()
@@ -449,6 +450,28 @@ def test_a_container_writes_through_no_hard_link_device_or_set_id_bit(
         assert pipe.read() == b""
     modes = [(shared / name).stat().st_mode for name in ("device", "directory", "program")]
     assert modes == [stat.S_IFCHR | 0o600, stat.S_IFCHR | 0o600, stat.S_IFREG | 0o755]
+
+
+@pytest.mark.parametrize("command", ["exec", "start"])
+def test_no_command_runs_with_outdated_files_unnoticed(
+    client: docker.DockerClient, tmp_path: Path, command: str
+) -> None:
+    box = client.containers.run(
+        IMAGE, FOREVER, detach=True, volumes=[f"{tmp_path}:/m"], storage_opt={"size": "32M"}
+    )
+    (tmp_path / "input").write_bytes(b"x" * (40 << 20))
+    if command == "exec":
+        result = box.exec_run("touch /ran")
+        assert result.exit_code == 126
+        assert b"not all files of" in result.output
+    else:
+        box.kill()
+        with pytest.raises(docker.errors.APIError, match="not all files of"):
+            box.start()
+        box.start()
+    (tmp_path / "input").write_text("small")
+    assert box.exec_run("sh -c 'ls /ran 2>/dev/null; cat /m/input'").output == b"small"
+    box.remove(force=True)
 
 
 def test_copies_that_fail_do_not_fill_the_disk_of_the_user(

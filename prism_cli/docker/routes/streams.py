@@ -254,7 +254,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
 
     try:
         execution.container.raise_unreported_loss()
-        engine.warn(*await box.push())
+        await box.push_mounts_before_command()
         stream = execution.stream = await box.start_exec(start)
     except PrismError as error:
         is_lost = error.origin == "cluster"
