@@ -49,12 +49,14 @@ class AdoptHandler:
         for runtime in self._state.runtimes.values():
             for removed in await runtime.sweep(set(records)):
                 logger.warning("removed a leftover", extra={"leftover": removed})
+        has_leftovers = False
         for name in leftovers:
             try:
                 if keeps_disks and journal.may_lack_records:
                     set_aside(journal.path.parent, name, journal.directory(name, DISK))
                 await run_in_thread(journal.remove, name)
             except OSError as error:
+                has_leftovers = True
                 # Some process still uses the directory. The next agent process tries again.
                 logger.warning(
                     "cannot remove a leftover yet",
@@ -62,6 +64,8 @@ class AdoptHandler:
                 )
             else:
                 logger.warning("removed a leftover", extra={"leftover": f"sandbox {name}"})
+        if not has_leftovers:
+            journal.mark_complete()
         for record in records.values():
             await self._adopt(record)
 

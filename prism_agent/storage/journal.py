@@ -87,8 +87,8 @@ class Journal:
         self._is_untrusted = False
         #: Describes the damage that was found when the database was read; empty if there was none.
         self.problem: str | None = None
-        #: Whether the database did not exist when this process started.
-        self._was_missing = not self._file.exists()
+        #: Exists from the loss of records until the agent has looked at all their sandboxes.
+        self._loss_marker = path.with_name(f"{FILE}-incomplete")
         #: Guards all fields above. Never held during a sync.
         self._lock = threading.Lock()
         #: Held by the one thread that syncs.
@@ -285,7 +285,11 @@ class Journal:
     @property
     def may_lack_records(self) -> bool:
         """After `load`: whether a sandbox without a record may be one that its user still needs."""
-        return self._was_missing or self.problem is not None
+        return self._loss_marker.exists()
+
+    def mark_complete(self) -> None:
+        """Note that no sandbox is left whose record may have been lost."""
+        self._loss_marker.unlink(missing_ok=True)
 
     def close(self) -> None:
         """Close the database. It is opened again on the next use."""
@@ -311,6 +315,8 @@ class Journal:
 
     def _open_database(self) -> sqlite3.Connection:
         """Open or create the database. If it is damaged, replace it by a new one."""
+        if not self._file.exists() and any(self.path.glob("*")):
+            self._loss_marker.touch(0o600)
         self._file.touch(0o600)
         connection = sqlite3.connect(self._file, check_same_thread=False)
         connection.text_factory = lambda name: name.decode(errors="replace")  # of a damaged record
@@ -340,6 +346,7 @@ class Journal:
         return connection
 
     def _report_damage(self, what: str) -> None:
+        self._loss_marker.touch(0o600)
         logger.error("the journal is damaged", extra={"path": str(self._file), "error": what})
         self.problem = (
             f"the journal was damaged when prism-agent started ({what}); sandboxes without a "

@@ -100,6 +100,21 @@ def test_a_file_that_is_no_database_is_replaced(path: Path, content: bytes) -> N
         assert "the journal was damaged" in journal.problem
 
 
+@pytest.mark.parametrize("is_missing", [True, False])
+def test_a_loss_of_records_is_known_until_their_disks_are_safe(
+    path: Path, is_missing: bool
+) -> None:
+    (path / "sb-1").mkdir()
+    if not is_missing:
+        journal_file(path).write_bytes(b"x" * 10_000)
+    for is_expected, is_interrupted in ((True, True), (True, False), (False, False)):
+        with contextlib.closing(Journal(path)) as journal:
+            assert journal.load() == ({}, ["sb-1"])
+            assert journal.may_lack_records is is_expected
+            if not is_interrupted:
+                journal.mark_complete()
+
+
 def test_a_database_with_a_damaged_schema_is_replaced(path: Path) -> None:
     write_many(path, 1)
     content = journal_file(path).read_bytes()
