@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.settings import ContainerSettings
 from prism_cli.docker.tar import read_tar
-from prism_client.aio.binds import Bind, is_same_disk, mark_disk
+from prism_client.aio.binds import Bind, UncopiedError, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
@@ -29,6 +29,11 @@ _LINKS_MAX: Final = 40
 #: Attempts to copy bind mounts for a command. Other programs can remove files during each.
 _COPIES_MAX: Final = 3
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
+
+#: The target of a mount, and a path in it. Without a path, the error's text takes its place.
+_Place = tuple[str, str]
+#: Error messages, each with the places that it is about.
+_Problems = dict[str, set[_Place]]
 
 
 def link_target(info: pb.FileInfo) -> str:
@@ -64,8 +69,8 @@ class Box:
         ]
         self._copying = asyncio.Lock()
         #: The lasting problems of the last copies for a command, which that command has reported.
-        self._reported_pushes: list[str] = []
-        self._reported_pulls: list[str] = []
+        self._reported_pushes: set[_Place] = set()
+        self._reported_pulls: set[_Place] = set()
         self._is_awake = True
         self.disk_bytes = 0
 
@@ -242,13 +247,13 @@ class Box:
         """Return messages about the files that both sides have changed since the last call."""
         return [conflict for _, bind in self._binds if (conflict := bind.take_conflict())]
 
-    async def push(self) -> list[str]:
+    async def push(self) -> _Problems:
         """Copy local changes of the bind mounts to the sandbox. Return the error messages.
 
         Raises:
             SandboxRestoredError: The cluster reports a loss only once, so a client must get it.
         """
-        problems = []
+        problems = {}
         async with self._copying:
             if self._binds and not await self._is_same_disk():
                 for _, bind in self._binds:
@@ -260,14 +265,13 @@ class Box:
                 except SandboxRestoredError:
                     raise
                 except (OSError, PrismError) as error:
-                    problems.append(
-                        f"not all files of {mount.source} are in {mount.target}: {error}"
-                    )
+                    text = f"not all files of {mount.source} are in {mount.target}: {error}"
+                    problems[text] = _places(mount.target, error)
         return problems
 
-    async def pull(self) -> list[str]:
+    async def pull(self) -> _Problems:
         """Copy the sandbox's changes in bind mounts to this machine. Fails like `push`."""
-        problems = []
+        problems = {}
         async with self._copying:
             for mount, bind in self._binds:
                 try:
@@ -275,9 +279,8 @@ class Box:
                 except SandboxRestoredError:
                     raise
                 except (OSError, PrismError) as error:
-                    problems.append(
-                        f"not all changes in {mount.target} are in {mount.source}: {error}"
-                    )
+                    text = f"not all changes in {mount.target} are in {mount.source}: {error}"
+                    problems[text] = _places(mount.target, error)
         return problems
 
     async def push_mounts_before_command(self) -> None:
@@ -307,20 +310,30 @@ class Box:
             losses.append(loss.message)
         await self.stop()
         try:
-            return losses + await self.pull()
+            return [*losses, *await self.pull()]
         except SandboxRestoredError as loss:
             return [*losses, loss.message]
 
 
-async def _new_problems(copy: Callable[[], Awaitable[list[str]]], reported: list[str]) -> list[str]:
-    """Copy, and return the lasting problems that are not in `reported`. Update `reported`.
+def _places(target: str, error: OSError | PrismError) -> set[_Place]:
+    paths = error.paths if isinstance(error, UncopiedError) else {str(error)}
+    return {(target, path) for path in paths}
 
-    Each problem is returned once: otherwise one file that cannot be copied would fail all commands.
+
+async def _new_problems(
+    copy: Callable[[], Awaitable[_Problems]], reported: set[_Place]
+) -> list[str]:
+    """Copy, and return the messages about places that fail in each attempt. Update `reported`.
+
+    A place is reported once: otherwise one file that cannot be copied would fail all commands.
     """
     problems = await copy()
+    lasting = set[_Place]().union(*problems.values())
     for _ in range(_COPIES_MAX - 1):
-        if any(each not in reported for each in problems):
-            problems = [each for each in await copy() if each in problems]
-    new = [each for each in problems if each not in reported]
-    reported[:] = problems
-    return new
+        if lasting - reported:
+            problems = await copy()
+            lasting &= set[_Place]().union(*problems.values())
+    new = lasting - reported
+    reported &= lasting
+    reported |= new
+    return [text for text, places in problems.items() if places & new]

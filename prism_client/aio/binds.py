@@ -45,6 +45,14 @@ _FILE_LOCKS: Final = tuple(threading.Lock() for _ in range(64))
 _Problems = dict[str, str]
 
 
+class UncopiedError(ClientError):
+    """Some paths of a bind mount could not be copied."""
+
+    def __init__(self, problems: _Problems) -> None:
+        super().__init__(_describe(problems))
+        self.paths = frozenset(problems)
+
+
 class Bind:
     """A bind mount of one local file or directory. Callers must make one call at a time.
 
@@ -464,7 +472,7 @@ def _describe(problems: _Problems) -> str:
 
 def _raise_first(problems: _Problems) -> None:
     if problems:
-        raise ClientError(_describe(problems))
+        raise UncopiedError(problems)
 
 
 def _keeps_owners() -> bool:

@@ -37,7 +37,7 @@ from prism_cli.docker.routes import (  # noqa: F401
     networks,
     streams,
 )
-from prism_client.aio.binds import Bind
+from prism_client.aio.binds import Bind, UncopiedError
 from prism_client.local_tree import LocalTree
 from prism_contract.errors import NotFoundError, PrismError
 
@@ -281,6 +281,20 @@ async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) 
                 await bind.pull(AsyncMock())
         await bind.pull(AsyncMock())
     assert file.read_bytes() == b"result"
+
+
+@pytest.mark.parametrize(
+    ("attempts", "count"), [(["ab", "ba", "ca"], 1), (["a", "b", "c"], 0)], ids=["lasts", "passes"]
+)
+async def test_an_exec_reports_a_file_that_fails_in_each_copy_once(
+    attempts: list[str], count: int
+) -> None:
+    errors = [UncopiedError(dict.fromkeys(paths, "failed")) for paths in [*attempts, "a"]]
+    box = Box(Mock(), Mock(), Mock(mounts=[]))
+    bind = Mock(pull=AsyncMock(side_effect=[*errors, None]), take_conflict=lambda: None)
+    vars(box)["_binds"] = [(Mock(source="/source", target="/target"), bind)]
+    assert len(await box.pull_mounts_after_exec()) == count
+    assert await box.pull_mounts_after_exec() == []
 
 
 async def test_two_containers_that_end_at_once_keep_both_versions_of_a_file(tmp_path: Path) -> None:
