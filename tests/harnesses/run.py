@@ -16,7 +16,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from prism_client import AsyncPrism, NotFoundError
+from prism_client import AsyncPrism, IncompleteListError, NotFoundError
 from tests.harnesses.cluster import run_cluster
 from tests.harnesses.episodes import HARNESSES, RIGHT, Episode, Harness, find_problem, run_player
 from tests.harnesses.rounds import ROUNDS, run_round
@@ -56,7 +56,11 @@ async def _count_marked(prism: AsyncPrism, sandboxes: Sequence[str]) -> int:
     for sandbox in sandboxes:
         with contextlib.suppress(NotFoundError):  # the gateway's own sandboxes have no history
             history = await prism.histories.get(sandbox)
-            kinds = [it.kind for it in await prism.history(sandbox)]
+            try:
+                steps = await prism.history(sandbox)
+            except IncompleteListError as error:  # its node was killed
+                steps = error.result
+            kinds = [it.kind for it in steps]
             if history.cluster_fault or "notice" in kinds:
                 count += 1
     return count

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_cli.bench.episodes import make_task
-from prism_client import AsyncPrism, PrismError
+from prism_client import AsyncPrism, IncompleteListError, PrismError
 from tests.rigs.network import enter_namespaces
 from tests.rigs.programs import ROOT
 from tests.rigs.waiting import time_until
@@ -282,7 +282,10 @@ class Soak:
         for project in self._projects:
             async with self._connect(project) as prism:
                 for listing in (prism.sandboxes, prism.snapshots.list, prism.histories.list):
-                    found += map(repr, (await listing())[:3])
+                    try:
+                        found += map(repr, (await listing())[:3])
+                    except IncompleteListError as error:  # the caller waits until this has passed
+                        found.append(str(error))
         return found + [f"the alert {name} {address}" for name, address in self._alerts.firing]
 
     async def _sample(self) -> None:
