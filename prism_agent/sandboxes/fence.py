@@ -78,8 +78,7 @@ class Fence:
         if not handle.record.wanted.reschedules:
             return
         while self._is_ours(handle):
-            # Read the clock: if this process has stood still, the reconciler does not know yet.
-            if not (self._reconciler.fenced or self._leases.has_expired(handle.record)):
+            if self._has_lease(handle):
                 return
             await self.changed.wait()
         raise SandboxGoneError("the sandbox ended before the answer to this call")
@@ -94,6 +93,16 @@ class Fence:
         if self._reconciler.fenced:
             return 0.0
         return min(time.monotonic() - self.regained_s, self._leases.since_stall_s())
+
+    def had_outage(self, handle: SandboxHandle, since_s: float) -> bool:
+        """Return whether a sandbox is here, and has lacked its lease since a monotonic time."""
+        if not (handle.record.wanted.reschedules and self._is_ours(handle)):
+            return False
+        return self.regained_s > since_s or not self._has_lease(handle)
+
+    def _has_lease(self, handle: SandboxHandle) -> bool:
+        # Read the clock: if this process has stood still, the reconciler does not know yet.
+        return not (self._reconciler.fenced or self._leases.has_expired(handle.record))
 
     def _is_ours(self, handle: SandboxHandle) -> bool:
         sandbox = self._reconciler.sandboxes.get(handle.record.sandbox_id)

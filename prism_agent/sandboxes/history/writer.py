@@ -50,6 +50,8 @@ _Result = TypeVar("_Result")
 
 #: How long a drain or a preemption waits until the last step has its replica.
 _LEAVE_WAIT_S: Final = 5.0
+#: Polling interval for a step that waits for the node's lease.
+_LEASE_POLL_S: Final = 0.05
 #: How much of a command names it in an error, which has room for a few commands.
 #: Harbor's scripts name their agent only after 160 characters.
 _NAME_LENGTH: Final = 200
@@ -415,6 +417,7 @@ class StepWriter:
                 await self.handle.execs.save_session_status(each.exec_)
         ended = self.unread[:1]
         log = None
+        began_s = time.monotonic()
         try:
             log = self.open_log()
             if last := log.last_entry(self.stream.id):
@@ -435,6 +438,8 @@ class StepWriter:
             return await self._store()
         except (PrismError, OSError) as error:
             if not self.is_abandoned and await self._disk.load_after(error):
+                return await self._store()
+            if not (self.is_abandoned or ended[0].gap) and await self._outlast_outage(began_s):
                 return await self._store()
             self.gap = _describe_gap(error)
             if self.is_abandoned:
@@ -462,6 +467,18 @@ class StepWriter:
         else:
             node.logs.commit_soon(log)
         return ended
+
+    async def _outlast_outage(self, began_s: float) -> bool:
+        """After a failed read, wait for the node's lease. Return whether to read again.
+
+        Without its lease, a node cannot know whether a recovery will find the gap in the log.
+        """
+        fence = self._node.state.fence
+        if not (self.is_restorable and fence.had_outage(self.handle, began_s)):
+            return False
+        while not self.is_abandoned and fence.had_outage(self.handle, time.monotonic()):  # noqa: ASYNC110
+            await asyncio.sleep(_LEASE_POLL_S)
+        return not self.is_abandoned
 
     async def _run_to_end(self, work: Callable[[], _Result]) -> _Result:
         """Finish even if cancelled: if its jobs were stopped, a step would lose its texts."""

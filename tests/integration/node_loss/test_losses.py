@@ -22,6 +22,7 @@ from tests.integration.node_loss.cases import (
     find_process,
     held,
 )
+from tests.rigs import faults
 from tests.rigs.node_loss import Lab, run_lab
 from tests.rigs.waiting import until, until_result
 
@@ -318,3 +319,21 @@ async def test_a_write_whose_second_copy_is_lost_too_is_reported(
         for each in sandboxes:
             await fails(each, each.files.read("a"), "latest changes to its files are lost")
             assert await each.files.read("a") == "1\n"
+
+
+async def test_a_read_that_fails_without_a_lease_is_no_gap(tmp_path: Path, slack: int) -> None:
+    async with run_lab(tmp_path, slack, plant="fail_a_read_without_lease") as lab:
+        sandbox = await lab.create()
+        call = await held(lab, sandbox, "ran", sandbox.exec("echo 1 >> a"))
+        failure = lab.agents["one"].data_dir / "fail-read"
+        failure.touch()
+        faults.pause(lab.control)
+        try:
+            lab.hold(sandbox.id, "ran").unlink()
+            await until(lambda: not failure.exists())
+        finally:
+            faults.revive(lab.control)
+        step = (await call).step
+        assert [it.gap for it in await sandbox.history() if it.gap] == []
+        await sandbox.restore(step)
+        assert await sandbox.files.read("a") == "1\n"

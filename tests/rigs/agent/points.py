@@ -6,6 +6,7 @@ a byte to that file, and waits.
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from prism_agent.sandboxes.fence import Fence
 from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.writer import StepWriter
+from tests.rigs.waiting import until
 
 #: The request has arrived; a stream has begun; the call has run; its step is in the node's own log;
 #: that step has its second copy; the answer may leave.
@@ -70,6 +72,24 @@ def install() -> None:
 def keep_few_keys() -> None:
     """Let a few calls evict a key."""
     mock.patch("prism_agent.gate.ledger.CALLS_KEPT_MAX", 3).start()
+
+
+def fail_a_read_without_lease() -> None:
+    """If the agent's directory has the file `fail-read`, a read lasts until the lease ends.
+
+    Then it removes that file, and fails.
+    """
+    store = vars(StepWriter)["_store_with_files"]
+
+    async def failing(self: StepWriter, *arguments: Any) -> Any:
+        path: Path = vars(self)["_directory"].parents[1] / "fail-read"
+        if not path.exists():  # noqa: ASYNC240
+            return await store(self, *arguments)
+        await until(lambda: vars(self)["_node"].state.reconciler.fenced)
+        path.unlink()  # noqa: ASYNC240
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    mock.patch.object(StepWriter, "_store_with_files", failing).start()
 
 
 def plant_early_answer() -> None:

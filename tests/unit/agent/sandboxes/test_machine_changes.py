@@ -72,6 +72,7 @@ async def test_a_machine_that_does_not_boot_is_tried_once_for_all_its_steps() ->
     writer._run_to_end = AsyncMock()
     writer._disk.hold.side_effect = WrongStateError("it does not boot")
     writer._disk.load_after = AsyncMock(return_value=False)
+    writer._outlast_outage = AsyncMock(return_value=False)
     assert await StepWriter._store(writer) == steps
 
 
