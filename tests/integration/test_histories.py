@@ -247,7 +247,8 @@ async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
         await sandbox.exec("echo 3 > /a")
         steps = await sandbox.history()
         texts = ["started", "echo 1 > a", "echo 2 >> a", "stopped", "started", "started"]
-        shown = [(it.number, it.command or it.message.split()[0]) for it in steps if not it.gap]
+        words = {it.number: it.message.partition(" ")[0].rstrip(",") for it in steps}
+        shown = [(it.number, it.command or words[it.number]) for it in steps if not it.gap]
         assert shown == [*enumerate([*texts, "echo 3 > /a"])]
         assert await steps[2].snapshot.files.read("/workspace/a") == "1\n2\n"
         assert await steps[6].snapshot.files.read("/a") == "3\n"
