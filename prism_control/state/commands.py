@@ -271,6 +271,8 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
             does not list here, becomes LOST with reason NODE_FORGOT.
         takes_over: Whether `home` may replace the home of a LOST node.
         generation: That of the data directory. It is 0 before command version 3.
+        removed_control_node: The address of the control node that has started the agent, if it is
+            not a member any more. Then the node is not added. It is empty before command version 3.
     """
 
     node_id: str
@@ -289,6 +291,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     home: Home = NO_HOME
     takes_over: bool = False
     generation: int = 0
+    removed_control_node: str = ""
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):
