@@ -52,7 +52,6 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
-from prism_control.state.joining import orphan_message
 from prism_control.state.nodes import GENERATIONS_VERSION, Home, RecordGenerations, copy_problem
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
@@ -226,9 +225,13 @@ class Dispatcher:
                 f"the agent has seen a leader of term {register.term}, and this leader's term is "
                 f"{context.term}"
             )
-        removed = _removed_control_node(context, register)
-        if removed and context.machine.node(register.node_id) is None:
-            raise WrongStateError(orphan_message(removed))
+        # Without TLS, no certificate locks out the agent of a removed control node.
+        is_orphan = register.control_node not in ("", *context.control_addresses())
+        if is_orphan and context.machine.node(register.node_id) is None:
+            raise WrongStateError(
+                f"the control node at {register.control_node}, which has started this agent, is "
+                "not a member: if it was removed from this cluster, stop its prismd"
+            )
         # First, so that a copy neither uses up the node's rate limit nor postpones its loss.
         self._refuse_copy(context, register)
         if wait_s := self._pace.wait_s(register.name):
@@ -285,6 +288,7 @@ class Dispatcher:
         self, context: LeaderContext, register: agent_pb2.Register, inventory: InventoryTracker
     ) -> tuple[int, int]:
         """Commit a registration when it is its turn; return the node's (heartbeat_ms, lease_ms)."""
+        was_known = context.machine.node(register.node_id) is not None
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)
         self._refuse_copy(context, register)  # the original may have registered during the wait
@@ -294,7 +298,7 @@ class Dispatcher:
             previous.end(WrongStateError(f"node {register.name} has opened another session"))
         heartbeat_ms, lease_ms = context.liveness.intervals(register.node_id)
         inventory.update(register.inventory)
-        has_version = context.machine.command_version >= GENERATIONS_VERSION
+        version = context.machine.command_version
         command = commands.RegisterNode(
             node_id=register.node_id,
             name=register.name,
@@ -311,9 +315,8 @@ class Dispatcher:
             log_key=register.log_key[:32],
             home=Home(register.home_id, register.lock_id),
             takes_over=register.takes_over,
-            generation=register.generation if has_version else 0,
-            # The removal of the node can be committed before this command.
-            removed_control_node=_removed_control_node(context, register) if has_version else "",
+            generation=register.generation if version >= GENERATIONS_VERSION else 0,
+            must_exist=was_known and version >= commands.MUST_EXIST_VERSION,
         )
         async with asyncio.timeout(_REGISTER_TIMEOUT_S):
             result = await context.submit(command, register.ByteSize())
@@ -530,11 +533,3 @@ def _sanitize_amounts(amounts: node_pb2.ResourceAmounts) -> node_pb2.ResourceAmo
 
 def _monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
-
-
-def _removed_control_node(context: LeaderContext, register: agent_pb2.Register) -> str:
-    """Return the address of the control node that has started an agent, unless it is a member.
-
-    Without TLS, no certificate locks out the agent of a removed control node.
-    """
-    return "" if register.control_node in context.control_addresses() else register.control_node

@@ -56,6 +56,8 @@ from prism_control.state.volumes import CreateVolume, RemoveVolume
 VERSION: Final = 3
 #: The first version with `UpdateSandbox.removes_ttl`.
 REMOVES_TTL_VERSION: Final = 3
+#: The first command version with `RegisterNode.must_exist`.
+MUST_EXIST_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -271,8 +273,8 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
             does not list here, becomes LOST with reason NODE_FORGOT.
         takes_over: Whether `home` may replace the home of a LOST node.
         generation: That of the data directory. It is 0 before command version 3.
-        removed_control_node: The address of the control node that has started the agent, if it is
-            not a member any more. Then the node is not added. It is empty before command version 3.
+        must_exist: Whether to refuse the command if the node does not exist. A registration can
+            wait longer than a removal, and must not undo it. Needs `MUST_EXIST_VERSION`.
     """
 
     node_id: str
@@ -291,7 +293,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     home: Home = NO_HOME
     takes_over: bool = False
     generation: int = 0
-    removed_control_node: str = ""
+    must_exist: bool = False
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):

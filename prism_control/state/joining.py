@@ -238,11 +238,3 @@ def locked_out_message(name: str) -> str:
         f"the node {name} was removed from this cluster, so its certificate is not valid any more: "
         "to add the machine again, get a command with `prismctl invite agent`"
     )
-
-
-def orphan_message(address: str) -> str:
-    """Return the error message for an agent that was removed together with its control node."""
-    return (
-        f"the control node at {address}, which has started this agent, is not a member: if it was "
-        "removed from this cluster, stop its prismd"
-    )

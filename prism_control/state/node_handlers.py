@@ -27,12 +27,7 @@ from prism_control.state.commands import (
     SuspectNode,
     UnknownCommandError,
 )
-from prism_control.state.joining import (
-    GROUP_ADMISSION,
-    AdmitAgent,
-    locked_out_message,
-    orphan_message,
-)
+from prism_control.state.joining import GROUP_ADMISSION, AdmitAgent, locked_out_message
 from prism_control.state.life_cycle import (
     evict,
     is_reclaimed,
@@ -87,8 +82,9 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     ):
         return Refused(RefusalKind.WRONG_STATE, locked_out_message(command.name), "name")
     previous = tables.nodes.get(command.node_id)
-    if previous is None and command.removed_control_node:
-        return Refused(RefusalKind.WRONG_STATE, orphan_message(command.removed_control_node))
+    if previous is None and command.must_exist:
+        message = f"the node {command.name} was removed while its agent registered"
+        return Refused(RefusalKind.WRONG_STATE, message)
     if previous is not None and (
         text := copy_problem(previous, command.home, command.address, takes_over=command.takes_over)
     ):

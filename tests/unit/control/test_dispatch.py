@@ -461,15 +461,18 @@ async def test_an_outdated_copy_does_not_get_a_lost_node(control: Control) -> No
 async def test_a_registration_does_not_undo_the_removal_of_a_control_node(control: Control) -> None:
     control.run(commands.RaiseVersion(3))
     message = register()
-    message.control_node = "removed:8008"
+    message.control_node = control.addresses[0]
     control.run(node_of(message))
     control.hang = True
     agent = Agent(control, message)
     await until(lambda: control.submitted)
+    control.addresses = control.addresses[1:]
     control.run(commands.RemoveNode(NODE_ID, force=True))
-    assert "is not a member" in control.run(control.submitted[0]).message
+    assert "was removed" in control.run(control.submitted[0]).message
     assert control.machine.node(NODE_ID) is None
     agent.task.cancel()
+    control.hang = False
+    assert "is not a member" in (await Agent(control, message).failure()).message
 
 
 async def test_neither_a_restart_nor_a_reboot_waits_for_the_lease(control: Control) -> None:
