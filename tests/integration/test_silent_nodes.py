@@ -63,6 +63,9 @@ async def test_only_a_restorable_sandbox_waits_for_its_agent_and_no_error_has_an
     async with Cluster(tmp_path, agents=["one"]) as cluster:
         plain = await cluster.prism.create()
         restorable = await cluster.prism.create(on_node_loss="restore")
+        # A create returns before the start is reported. Until then, a call waits for that report.
+        for sandbox in (plain, restorable):
+            assert (await sandbox.info()).state == "READY"
         with run_gateway(cluster.control.api) as gateway:
             await cluster.agents["one"].kill()
             for path in (
@@ -70,7 +73,7 @@ async def test_only_a_restorable_sandbox_waits_for_its_agent_and_no_error_has_an
                 f"/v1/sandboxes/{restorable.id}/files:stat?path=a",
                 "/v1/nodes/one/health",
             ):
-                answer = gateway.request("GET", path, headers={"Prism-Timeout": "1"})
+                answer = gateway.request("GET", path, headers={"Prism-Timeout": "3"})
                 assert answer.json["error"]["reason"] == "NODE_UNREACHABLE"
                 assert b"127.0.0.1" not in answer.body
             path = f"/v1/sandboxes/{restorable.id}/files?path=a"
