@@ -122,9 +122,7 @@ def prism_writer(stub: Any, labels: dict[str, str]) -> Write:
     spec = pb.SandboxSpec(labels={**labels, "filler": "x" * 40})
 
     async def write(items: int) -> None:
-        requests = [
-            pb.CreateSandboxRequest(request_id=str(uuid.uuid4()), spec=spec) for _ in range(items)
-        ]
+        requests = [pb.CreateSandboxRequest(spec=spec) for _ in range(items)]
         if items == 1:
             await stub.CreateSandbox(requests[0], timeout=TIMEOUT_S)
             return

@@ -2,11 +2,16 @@
 
 import copy
 import zlib
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
 
+from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
+
+Request = TypeVar("Request", bound=Message)
 
 #: A node's answer to an attach: the command ran on an earlier node, so its client must repeat it.
 COMMAND_INTERRUPTED: Final = "COMMAND_INTERRUPTED"
@@ -23,12 +28,30 @@ FileChange = (
 )
 
 
-def with_request_id(request: Any) -> Any:
-    """Return a request, or a copy with a request id if it changes files and has none."""
-    if isinstance(request, FileChange) and not request.request_id:
-        request = copy.copy(request)
-        request.request_id = generate_id("rq")
+def with_request_id(request: Request) -> Request:
+    """Return a request in which each field `request_id` is set: a copy, if one was empty.
+
+    The connection does this for each call. Use it only to send one request in several calls.
+    """
+    if all(part.request_id for part in _parts_with_id(request)):
+        return request
+    request = copy.copy(request)
+    for part in _parts_with_id(request):
+        part.request_id = part.request_id or generate_id("rq")
     return request
+
+
+def _parts_with_id(request: Any) -> Sequence[Any]:
+    """Return the messages in a request that have the field `request_id`."""
+    fields = request.DESCRIPTOR.fields_by_name
+    if "request_id" in fields:
+        return (request,)
+    if "start" in fields and request.HasField("start"):
+        return _parts_with_id(request.start)
+    if "requests" in fields:
+        # The server refuses a larger batch, so its ids would only cost time.
+        return request.requests[:BATCH_ITEMS_MAX]  # type: ignore[no-any-return]
+    return ()
 
 
 def add_output(received: pb.ReceivedOutput, stream: int, data: bytes) -> None:

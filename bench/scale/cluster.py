@@ -29,7 +29,7 @@ from bench.scale.usage import ProcessorUsage, Results, memory_mb
 from prism_cli.bench.figures import Bar, Round, latencies_ms, percentile
 from prism_cli.bench.runner import Part, Size, Workload
 from prism_cli.bench.target import Target
-from prism_client.aio.options import make_request, new_request_id
+from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import Deadline
 from prism_client.sync.event_loop import run
@@ -97,7 +97,7 @@ class Churn:
     async def create_one(self, due_s: float) -> None:
         """Make one call without retries, so that the rate of the calls is the offered load."""
         link = await self.target.client.connection.connect(Deadline(CALL_TIMEOUT_S))
-        request = pb.CreateSandboxRequest(request_id=new_request_id())
+        request = pb.CreateSandboxRequest()
         request.spec.CopyFrom(self._request.spec)
         request.wait_until = self._request.wait_until
         try:

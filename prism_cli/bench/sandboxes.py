@@ -21,6 +21,7 @@ from prism_cli.terminal.errors import CliError
 from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.sync.event_loop import run
+from prism_contract.repeats import with_request_id
 
 #: How many commands each part of the workload `commands` runs, unless the user sets a limit.
 _COMMANDS: Final = 500
@@ -98,10 +99,8 @@ def _call_api(target: Target, runtime: str) -> None:
         request = make_request("host", target.usual_options(runtime))
         sandbox = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
         argv = ["/bin/sh", "-c", "true"]  # as the SDK does
-        start = pb.ExecStart(
-            sandbox=sandbox.id, request_id=request.request_id, argv=argv, wait_ready=True
-        )
-        requests = [pb.ExecRequest(start=start)]
+        start = pb.ExecStart(sandbox=sandbox.id, argv=argv, wait_ready=True)
+        requests = [with_request_id(pb.ExecRequest(start=start))]
         async for response in connection.stream(lambda stubs: stubs.sandboxes.Exec, requests):
             if response.HasField("exit") and response.exit.exit_code:
                 raise CliError(f"a command failed in {sandbox.id}")

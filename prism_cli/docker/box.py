@@ -14,7 +14,7 @@ from prism_client.aio.binds import Bind, UncopiedError, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream, OnGap
@@ -86,7 +86,6 @@ class Box:
 
         `fill` can add files, before any mount becomes read-only.
         """
-        request.request_id = new_request_id()
         box = cls(*await start_sandbox(connection, request, _START_TIMEOUT_S), settings)
         try:
             await fill(box)
@@ -128,7 +127,6 @@ class Box:
     async def start_exec(self, start: pb.ExecStart) -> ExecStream:
         """Start a command, and return its stream."""
         start.sandbox = self.sandbox.id
-        start.request_id = new_request_id()
         start.wait_ready = True
         start.groups[:] = self._groups
         has_terminal = start.HasField("terminal")

@@ -28,7 +28,7 @@ from prism_cli.docker.settings import ContainerSettings, PublishedPort
 from prism_cli.docker.values import SIGKILL, new_id
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxRestoredError
@@ -277,9 +277,7 @@ class Container:
 
     async def renew_lease(self, lease_s: float) -> None:
         """Extend the ttl of the sandbox, also while it is queued or receives its mounts."""
-        request = pb.UpdateSandboxRequest(
-            sandbox=self.id[:12], request_id=new_request_id(), ttl=to_duration(lease_s)
-        )
+        request = pb.UpdateSandboxRequest(sandbox=self.id[:12], ttl=to_duration(lease_s))
         with suppress(PrismError):  # the next attempt comes soon enough
             if self.box is not None:
                 await self.box.call("UpdateSandbox", request)

@@ -1,7 +1,6 @@
 """The commands of `prismctl project`."""
 
 import inspect
-import uuid
 from typing import Annotated, Any, Literal
 
 import typer
@@ -122,7 +121,6 @@ def create(
 ) -> None:
     """Create a project. Without options, it has no limits."""
     request = project_pb2.CreateProjectRequest(
-        request_id=str(uuid.uuid4()),
         name=name,
         quota=make_quota(**given),
         weight=weight or 0,

@@ -28,7 +28,7 @@ from prism_cli.terminal.output import (
     write_list,
     write_unless_table,
 )
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.results import Usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
@@ -403,7 +403,6 @@ def make_start(
         terminal_type = {key: os.environ.get(key, "") for key in ("TERM", "COLORTERM")}
         variables = {key: value for key, value in terminal_type.items() if value} | variables
     return sandbox_pb2.ExecStart(
-        request_id=new_request_id(),
         argv=argv,
         image_command=not argv,
         env=variables,

@@ -23,7 +23,7 @@ from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, 
 from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.links import Stubs
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_limit_s, wait_until
 from prism_client.errors import UnreachableError
@@ -78,7 +78,6 @@ def change_each(
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
         for name in dict.fromkeys(names):
             request.sandbox = name
-            request.request_id = new_request_id()
             with collect_failure(name):
                 changed[name] = client.call(method, request)
         if wanted is not None:
@@ -319,6 +318,4 @@ def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> san
 
 
 def _delete_request(name: str, *, force: bool, wait: bool) -> sandbox_pb2.DeleteSandboxRequest:
-    return sandbox_pb2.DeleteSandboxRequest(
-        sandbox=name, request_id=new_request_id(), force=force, wait=wait
-    )
+    return sandbox_pb2.DeleteSandboxRequest(sandbox=name, force=force, wait=wait)

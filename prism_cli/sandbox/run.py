@@ -36,6 +36,7 @@ from prism_client.failures import had_no_effect, may_have_had_effect
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run as run_async
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.repeats import with_request_id
 
 #: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
 _IDLE_TIMEOUT_S: Final = 60.0
@@ -118,6 +119,7 @@ def _run_in_new(
     shows_usage: bool,
 ) -> int:
     """Create a sandbox, run one command in it, remove it, and return the exit status."""
+    request = with_request_id(request)  # `remove_at_end` may send it again
     with Client(settings.client_config()) as client, remove_at_end(client, request) as created:
         with spinner("creating a sandbox") as show:
             sandbox = create_sandbox(client, request)

@@ -19,7 +19,6 @@ from prism_cli.terminal.output import spinner, write_change
 from prism_client.aio.batches import fork_sandbox
 from prism_client.aio.images import create_snapshot, get_snapshot, restore_sandbox
 from prism_client.aio.lifecycle import find_sandbox
-from prism_client.aio.options import new_request_id
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError
@@ -72,7 +71,6 @@ def snapshot(
             create_snapshot(
                 client.connection,
                 name,
-                new_request_id(),
                 snapshot_name,
                 memory=False if without_memory else None,
                 ttl=ttl,

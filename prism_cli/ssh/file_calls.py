@@ -13,7 +13,6 @@ from prism_cli.terminal.errors import format_error
 from prism_client.aio.connection import Connection, send_known_recoveries
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.links import Stubs
-from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.archives import read_ahead
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream
@@ -88,7 +87,6 @@ class FileCalls:
         """
         start = pb.ExecStart(
             **self.target,
-            request_id=new_request_id(),
             argv=argv,
             helper=is_idempotent,
             wait_ready=True,

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
-from prism_client.aio.options import name_option, new_request_id
+from prism_client.aio.options import name_option
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
@@ -24,6 +24,7 @@ from prism_client.failures import (
 )
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
+from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 
 Request = TypeVar("Request", pb.CreateSandboxRequest, pb.DeleteSandboxRequest)
@@ -191,6 +192,7 @@ def create_sandboxes(
     Raises:
         InvalidArgumentError: There are too many requests for one gang.
     """
+    requests = [with_request_id(each) for each in requests]
     is_gang = all_or_nothing or bool(spread)
     if is_gang and len(requests) > BATCH_ITEMS_MAX:
         raise InvalidArgumentError(
@@ -254,6 +256,7 @@ def fork_sandbox(
         require_memory=bool(memory),
         near=request.near,
     )
+    fork = with_request_id(fork)  # the batch can send it again
 
     async def send(_: Sequence[pb.CreateSandboxRequest]) -> Sequence[pb.ItemResult]:
         timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
@@ -268,6 +271,7 @@ def delete_sandboxes(
     connection: Connection, requests: Sequence[pb.DeleteSandboxRequest]
 ) -> Batch[pb.DeleteSandboxRequest]:
     """Return a batch that deletes sandboxes."""
+    requests = [with_request_id(each) for each in requests]
 
     async def send(chunk: Sequence[pb.DeleteSandboxRequest]) -> Sequence[pb.ItemResult]:
         request = pb.BatchDeleteSandboxesRequest(requests=chunk)
@@ -332,7 +336,6 @@ async def create_copies(
     for number in range(1, count + 1):
         copy = pb.CreateSandboxRequest()
         copy.CopyFrom(request)
-        copy.request_id = new_request_id()
         copy.name = f"{request.name}-{number}" if request.name else ""
         requests.append(copy)
     batch = create_sandboxes(connection, requests, all_or_nothing=all_or_nothing, spread=spread)

@@ -447,9 +447,9 @@ def never_repeat(process: AsyncExec) -> None:
     process._stream.forbid_repeat()
 
 
-async def kill_if_started(connection: Connection, start: pb.ExecStart) -> None:
+async def kill_if_started(connection: Connection, sandbox: str, stream: ExecStream) -> None:
     """Try to kill a command whose call was cancelled before the node had sent its id."""
-    request = pb.KillExecRequest(sandbox=start.sandbox, exec_id=start.request_id, signal=_SIGKILL)
+    request = pb.KillExecRequest(sandbox=sandbox, exec_id=stream.request_id, signal=_SIGKILL)
     with suppress(PrismError):
         await complete(
             lambda: connection.call(

@@ -22,12 +22,13 @@ from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
 from prism_client.aio.links import Attempts, Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
-from prism_client.aio.options import check_text, encode_text, new_request_id
+from prism_client.aio.options import check_text, encode_text
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 from prism_contract.threads import run_in_thread
 
@@ -127,9 +128,8 @@ class AsyncFiles(HintsMixin):
             path=check_text("path", path),
             mode=mode or 0,
             data=data[:CHUNK_BYTES_MAX],
-            request_id=new_request_id(),
         )
-
+        first = with_request_id(first)
         reconnection = Reconnection(self._connection, on_sandbox=True)
         while True:  # an interrupted write changes nothing
             try:

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import socket
 import struct
-import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
@@ -351,9 +350,7 @@ async def create_url(
     public_url = make_url(gateway, sandbox, check_port(port))
     if public is not None:
         labels = {key: value if public else "" for key, value in public_labels([port]).items()}
-        request = pb.UpdateSandboxRequest(
-            sandbox=sandbox.id, request_id=str(uuid.uuid4()), labels=labels
-        )
+        request = pb.UpdateSandboxRequest(sandbox=sandbox.id, labels=labels)
         await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
     if public:
         return public_url

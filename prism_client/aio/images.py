@@ -14,7 +14,6 @@ from prism_client.aio.options import (
     check_text,
     check_texts,
     make_request,
-    new_request_id,
     positive_duration,
 )
 from prism_client.aio.streams.requests import RequestStream
@@ -233,9 +232,9 @@ async def push_image(
 async def create_snapshot(
     connection: Connection,
     sandbox: str,
-    request_id: str,
     name: str = "",
     *,
+    request_id: str = "",
     memory: bool | None = None,
     ttl: float | str | None = None,
     labels: Mapping[str, str] | None = None,
@@ -245,8 +244,8 @@ async def create_snapshot(
     Args:
         connection: The connection to the cluster.
         sandbox: Id or exact name of the sandbox.
-        request_id: Idempotency key.
         name: Name of the snapshot. If empty, the cluster chooses one.
+        request_id: The user's idempotency key, if there is one.
         memory: Also checkpoint the running processes. None means: if that is possible.
         ttl: Time after which the snapshot is deleted. If None, it does not expire.
         labels: Labels of the snapshot.
@@ -272,7 +271,7 @@ async def restore_sandbox(
 ) -> sandbox_pb2.Sandbox:
     """Give a sandbox the files of a snapshot, and return it when it runs again."""
     request = sandbox_pb2.RestoreSandboxRequest(
-        sandbox=sandbox, snapshot=check_text("snapshot", snapshot), request_id=new_request_id()
+        sandbox=sandbox, snapshot=check_text("snapshot", snapshot)
     )
     timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
     restored: sandbox_pb2.Sandbox = await connection.call(

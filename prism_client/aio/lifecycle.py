@@ -28,6 +28,7 @@ from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, may_have_had_effect
 from prism_contract.errors import AmbiguousError, NotFoundError, PrismError, WrongStateError
 from prism_contract.names import validate_name
+from prism_contract.repeats import with_request_id
 
 #: Limit for deleting a sandbox whose creation failed or was cancelled.
 CLEANUP_TIMEOUT_S: Final = 10.0
@@ -59,6 +60,7 @@ async def start_sandbox(
     `on_create` gets the id of the sandbox before the wait for its start. With `may_be_repeated`,
     a sandbox whose answer is lost stays, so that a call with the same request id can return it.
     """
+    request = with_request_id(request)  # `_undo_create` sends it again
     sandbox = pb.Sandbox()
     deadline = Deadline(timeout_s)
     try:

@@ -272,11 +272,6 @@ def name_option(message: str) -> str:
     return f"{_OPTION_OF_FIELD.get(name, name)}{bracket}{key}: {rest}"
 
 
-def new_request_id() -> str:
-    """Return a new idempotency key."""
-    return os.urandom(16).hex()
-
-
 def check_texts(name: str, values: Mapping[str, str] | None) -> Mapping[str, str] | None:
     """Check that an option has only strings, and return them. Protobuf's error names no option.
 
@@ -484,7 +479,6 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
     if node := options.get("node"):
         spec.node_selector[NODE_LABEL] = node
     return pb.CreateSandboxRequest(
-        request_id=new_request_id(),
         name=options.get("name", ""),
         spec=spec,
         wait_until=pb.WAIT_UNTIL_COMMITTED,

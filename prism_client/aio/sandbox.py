@@ -36,7 +36,6 @@ from prism_client.aio.options import (
     encode_text,
     make_request,
     name_option,
-    new_request_id,
     new_ttl,
     positive_duration,
     start_timeout_s,
@@ -391,7 +390,6 @@ class AsyncSandbox(HintsMixin):
                 command = bash_or_sh("-c", command)
         request = pb.ExecStart(
             sandbox=self.id,
-            request_id=new_request_id(),
             argv=to_argv(command),
             session=session,
             command=script,
@@ -427,7 +425,7 @@ class AsyncSandbox(HintsMixin):
                 await stream.open()
         except asyncio.CancelledError:
             if on_disconnect == "kill":
-                await kill_if_started(self._connection, request)
+                await kill_if_started(self._connection, self.id, stream)
             raise
         return AsyncExec(self._connection, self.id, stream)
 
@@ -602,7 +600,6 @@ class AsyncSandbox(HintsMixin):
         )
         request = pb.UpdateSandboxRequest(
             sandbox=self.id,
-            request_id=new_request_id(),
             labels=check_texts("labels", labels),
             ttl=new_ttl(ttl),
             limits=limits if limits.ByteSize() else None,
@@ -634,7 +631,6 @@ class AsyncSandbox(HintsMixin):
         added = parse_rules(rules)
         request = pb.UpdateSandboxRequest(
             sandbox=self.id,
-            request_id=new_request_id(),
             add_allow=added.allow,
             add_allow_dns=added.allow_dns,
         )
@@ -733,7 +729,6 @@ class AsyncSandbox(HintsMixin):
             saved = await create_snapshot(
                 self._connection,
                 self.id,
-                new_request_id(),
                 name,
                 memory=with_memory,
                 ttl=ttl,

@@ -7,7 +7,6 @@ from typing import Final, TypeVar
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.options import new_request_id
 from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_until
 from prism_client.ports import wakes
 from prism_contract.errors import PrismError
@@ -60,13 +59,12 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
         )
     if not may_wake(sandbox):
         return False
-    key = new_request_id()
     try:
         if sandbox.state == PAUSED or sandbox.has_saved_memory:
-            resume = pb.ResumeSandboxRequest(sandbox=sandbox.id, request_id=key)
+            resume = pb.ResumeSandboxRequest(sandbox=sandbox.id)
             await connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, resume)
         elif sandbox.state == pb.SANDBOX_STATE_STOPPED:
-            start = pb.StartSandboxRequest(sandbox=sandbox.id, request_id=key)
+            start = pb.StartSandboxRequest(sandbox=sandbox.id)
             await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, start)
     except PrismError as error:
         # WRONG_STATE means that another request has already woken the sandbox.

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import PrismError
 from prism_client.aio.connection import Connection
-from prism_client.aio.options import new_request_id, positive_duration
+from prism_client.aio.options import positive_duration
 from prism_client.sync import event_loop
 
 #: Length of a lease: the cluster deletes a sandbox after this time, unless this process renews the
@@ -65,9 +65,7 @@ class Leases:
         while True:
             await asyncio.sleep(self._interval_s)
             # `Sandbox.update` would first wait until the sandbox has started.
-            request = pb.UpdateSandboxRequest(
-                sandbox=sandbox_id, request_id=new_request_id(), ttl=ttl
-            )
+            request = pb.UpdateSandboxRequest(sandbox=sandbox_id, ttl=ttl)
             try:
                 await self._connect().call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
             except PrismError as error:

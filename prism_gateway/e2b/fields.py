@@ -12,7 +12,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.options import new_request_id
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
@@ -80,9 +79,9 @@ async def read_fields(request: Request, connection: Connection) -> dict[str, Any
 
 
 def request_id_of(headers: Mapping[str, str]) -> str:
-    """Return an id that is the same for requests with the same header `Idempotency-Key`."""
+    """Return the request id for the header `Idempotency-Key`; empty without this header."""
     key = headers.get("idempotency-key", "")
-    return f"e2b-{hashlib.sha256(key.encode()).hexdigest()}" if key else new_request_id()
+    return f"e2b-{hashlib.sha256(key.encode()).hexdigest()}" if key else ""
 
 
 def parse_object(body: bytes) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.regions import RegionWatch, set_region
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
@@ -190,9 +190,7 @@ async def _set_expiration(
     """Set the labels and the expiry time, and return the sandbox. An `end` of None means never."""
 
     async def update(ttl_s: float | None) -> pb.Sandbox:
-        request = pb.UpdateSandboxRequest(
-            sandbox=sandbox.id, request_id=new_request_id(), ttl=to_duration(ttl_s), labels=labels
-        )
+        request = pb.UpdateSandboxRequest(sandbox=sandbox.id, ttl=to_duration(ttl_s), labels=labels)
         updated: pb.Sandbox = await connection.call(
             lambda stubs: stubs.sandboxes.UpdateSandbox, request
         )

@@ -18,8 +18,6 @@ from prism_contract.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_contract.limits import BATCH_ITEMS_MAX
-from prism_contract.names import generate_id
 from prism_contract.numerals import is_integer, parse_decimal, parse_integer
 from prism_gateway.responses import (
     Receive,
@@ -76,7 +74,6 @@ class Call:
             PrismError: The call has failed.
         """
         request = self.requests[0]
-        add_request_id(request)
         response = await self.connection.call(self.route.find_stub, request, self._timeout_s())
         body = await write_json(response)
         if self.route.is_search and response.warning and not self.allows_partial:
@@ -103,7 +100,6 @@ class Call:
             async for response in read(self.connection, self.route.find_stub, self.requests[0]):
                 yield response
             return
-        add_request_id(self.requests[0])
         checker = ResponseChecker(self.requests[0])
         if self.route.rpc.name == "Exec":
             async for response in run_command(self.connection, self.requests):
@@ -230,24 +226,3 @@ def continue_after(request: Any, event_id: str) -> None:
                 setattr(start, field, parse_integer(event_id))
                 return
     raise InvalidArgumentError("Last-Event-ID: this stream cannot be resumed at this event")
-
-
-def add_request_id(request: Any) -> None:
-    """Add a request id, which makes a retried call idempotent.
-
-    Raises:
-        InvalidArgumentError: A batch has too many items.
-    """
-    fields = request.DESCRIPTOR.fields_by_name
-    if "start" in fields:
-        add_request_id(request.start)
-    if "request_id" in fields and not request.request_id:
-        request.request_id = generate_id("rest")
-    if "requests" in fields:
-        if len(request.requests) > BATCH_ITEMS_MAX:
-            raise InvalidArgumentError(
-                f"requests: {len(request.requests)} items; use at most {BATCH_ITEMS_MAX}",
-                field="requests",
-            )
-        for each in request.requests:
-            add_request_id(each)

@@ -19,7 +19,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import AMOUNT_MAX
-from prism_contract.repeats import add_output
+from prism_contract.repeats import add_output, with_request_id
 
 
 class ResponseChecker:
@@ -60,6 +60,7 @@ class ResponseChecker:
 async def run_command(connection: Connection, requests: Sequence[Any]) -> AsyncIterator[Any]:
     """Yield the responses of Exec, as if one call had brought them. Raises a PrismError."""
     first, *inputs = requests
+    first = with_request_id(first)
     if inputs and first.start.detach:
         raise InvalidArgumentError("detach: the call ends at the start, so it cannot send input")
     received = first.start.received

@@ -20,7 +20,7 @@ from prism_gateway.responses import (
     run_until_first_ends,
     wait_for_disconnect,
 )
-from prism_gateway.rest.calls import KEEPALIVE_INTERVAL_S, Call, add_request_id
+from prism_gateway.rest.calls import KEEPALIVE_INTERVAL_S, Call
 from prism_gateway.rest.commands import ResponseChecker
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import (
@@ -129,7 +129,6 @@ class SocketCall:
         first = await self._read(event["text"])
         for name, value in self._fields:
             set_field(first, name, value)
-        add_request_id(first)
         checker = ResponseChecker(first)
         stream = await self._call.open(first)
         try:

@@ -19,7 +19,6 @@ from prism_cli.docker.settings import (
     read_restart_policy,
 )
 from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, parse_signal
-from prism_client.aio.options import new_request_id
 from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name
 from prism_contract.limits import MIB
@@ -264,7 +263,7 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     if container.box is None and container.is_starting and limits.ByteSize():
         raise DockerError(409, f"container {container.id} is starting: update it afterwards")
     if container.box is not None and limits.ByteSize():
-        request = pb.UpdateSandboxRequest(request_id=new_request_id(), limits=limits)
+        request = pb.UpdateSandboxRequest(limits=limits)
         await container.box.call("UpdateSandbox", request)
     settings.spec.limits.MergeFrom(limits)
     if body.part("RestartPolicy").get("Name", ""):

@@ -24,7 +24,6 @@ from prism_cli.docker.values import Fields, Filters, format_time
 from prism_client.aio.binds import MARK
 from prism_client.aio.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.lifecycle import start_sandbox
-from prism_client.aio.options import new_request_id
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
@@ -219,7 +218,7 @@ async def create(engine: Engine, call: Call) -> None:
         (image,) = await _store(engine, file, reference, rootfs=True)
     digest = image.digest
     if changes := _changes(call):
-        request = sandbox_pb2.CreateSandboxRequest(request_id=new_request_id())
+        request = sandbox_pb2.CreateSandboxRequest()
         request.spec.CopyFrom(engine.template.spec)
         request.spec.image = reference
         request.spec.history.FromSeconds(0)

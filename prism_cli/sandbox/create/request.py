@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.sandbox.options import make_network
-from prism_client.aio.options import apply_environment, new_request_id, reset_fields, to_duration
+from prism_client.aio.options import apply_environment, reset_fields, to_duration
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError
 
@@ -30,7 +30,6 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         BadParameter: A flag has an invalid value.
     """
     request = pb.CreateSandboxRequest(
-        request_id=new_request_id(),
         name=name,
         spec=pb.SandboxSpec(limits=pb.Limits()),
         wait_until=pb.WAIT_UNTIL_COMMITTED,

@@ -44,6 +44,7 @@ from prism_client.failures import may_have_had_effect
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
+from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 
 #: Interval between two updates of the displayed quota usage.
@@ -58,6 +59,7 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
     exception is a sandbox that no node can ever run, which is removed.
     """
     name = ""
+    request = with_request_id(request)  # the user needs the id after a failure
     try:
         with Client(settings.client_config()) as client, spinner("creating a sandbox") as show:
             if request.wait_for_quota:
@@ -176,7 +178,7 @@ def numbered_requests(
     for number in range(1, count + 1):
         numbered = pb.CreateSandboxRequest.FromString(request.SerializeToString())
         numbered.name = f"{request.name}-{number}" if request.name else ""
-        numbered.request_id = f"{request.request_id}-{number}"
+        numbered.request_id = f"{request.request_id}-{number}" if request.request_id else ""
         requests.append(numbered)
     return requests
 

@@ -30,7 +30,6 @@ from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
     SandboxOptions,
     make_request,
-    new_request_id,
     start_timeout_s,
 )
 from prism_client.aio.sandbox import AsyncSandbox
@@ -344,7 +343,6 @@ class _Start:
         has_input = service.has_input or service.has_terminal
         request = pb.ExecStart(
             sandbox=sandbox.id,
-            request_id=new_request_id(),
             argv=argv,
             cwd=service.working_dir,
             user=service.user,

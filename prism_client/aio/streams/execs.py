@@ -34,7 +34,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import CHUNK_BYTES_MAX
-from prism_contract.repeats import COMMAND_INTERRUPTED, add_output
+from prism_contract.repeats import COMMAND_INTERRUPTED, add_output, with_request_id
 from prism_contract.rpc.status import RemoteError
 
 #: Input that was sent at least this long before the connection broke is known to have arrived,
@@ -119,7 +119,7 @@ class ExecStream:
         self._may_repeat = True
         self._connection = connection
         self._sandbox = sandbox
-        self._start = start
+        self._start = start = start and with_request_id(start)
         self._skips_unread = skips_unread
         self._is_reading = is_reading or not skips_unread
         if start is not None:
@@ -158,6 +158,11 @@ class ExecStream:
         # Each new stream sends the end of input and the window size again.
         self._is_input_at_end = False
         self._size: pb.WindowSize | None = None
+
+    @property
+    def request_id(self) -> str:
+        """Names the command until its `exec_id` is known. Empty if the stream only attaches."""
+        return "" if self._start is None else self._start.request_id
 
     @property
     def takes_input(self) -> bool:

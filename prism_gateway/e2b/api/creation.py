@@ -194,7 +194,7 @@ async def _start_from_prepared_snapshot(
         return (await start_sandbox(connection, resuming, may_be_repeated=True))[1]
     except PrismError as error:
         if error.reason in _FALLBACK_REASONS:
-            request.request_id += "-image"
+            request.request_id = request.request_id and f"{request.request_id}-image"
         # A reused id: the client repeats a request that has started its sandbox from the image.
         elif error.reason != "REQUEST_ID_REUSED":
             raise

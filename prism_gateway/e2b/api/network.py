@@ -7,7 +7,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import spec_texts
 from prism_client.aio.connection import Connection
-from prism_client.aio.options import new_request_id
 from prism_contract.egress import NAMES_MAX, RULES_MAX
 from prism_contract.errors import InvalidArgumentError
 from prism_gateway.e2b.fields import get_flag, get_list
@@ -80,7 +79,6 @@ async def change_network(
         return
     request = pb.UpdateSandboxRequest(
         sandbox=sandbox.id,
-        request_id=new_request_id(),
         network=network or spec_texts.parse_rules(()),
     )
     await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)

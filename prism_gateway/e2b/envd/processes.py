@@ -8,7 +8,6 @@ from typing import Any, Final
 from google.protobuf.empty_pb2 import Empty
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.errors import (
@@ -42,7 +41,6 @@ async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]
     size = get_object(request, "pty").get("size")
     command = pb.ExecStart(
         sandbox=call.sandbox,
-        request_id=new_request_id(),
         argv=[get_text(process, "cmd"), *get_list(process, "args")],
         env=get_texts(process, "envs"),
         cwd=await call.resolve(get_text(process, "cwd")),

@@ -14,7 +14,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import start_sandbox
-from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
 from prism_contract.image_names import PREPARED
@@ -65,7 +65,7 @@ async def prepare(
             ttl=to_duration(_SOURCE_TTL_S),
             history=to_duration(0),
         )
-        request = pb.CreateSandboxRequest(request_id=new_request_id(), spec=spec)
+        request = pb.CreateSandboxRequest(spec=spec)
         async with AsyncSandbox(*await start_sandbox(connection, request)) as source:
             await add_user(connection, source.id)
             await program.start(connection, source)
@@ -79,7 +79,6 @@ async def _save(connection: Connection, sandbox_id: str, name: str) -> None:
     request = snapshot_pb2.CreateSnapshotRequest(
         sandbox=sandbox_id,
         name=name,
-        request_id=new_request_id(),
         ttl=to_duration(_SNAPSHOT_TTL_S),
         kind=snapshot_pb2.SNAPSHOT_KIND_TEMPLATE,
     )

@@ -73,8 +73,8 @@ class Snapshots:
         saved = await create_snapshot(
             connection,
             sandbox.id,
-            request_id_of(request.headers),
             to_snapshot(name),
+            request_id=request_id_of(request.headers),
             memory=False if memory is False else None,
         )
         return JSONResponse({"snapshotID": saved.name, "names": [name] if name else []}, 201)
