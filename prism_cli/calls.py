@@ -12,7 +12,7 @@ from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
 from prism_client.aio.links import Stubs
 from prism_client.failures import error_of
-from prism_client.sync.client import Client, Request, Response
+from prism_client.sync.client import Arguments, Client, Operation, Request, Response
 from prism_contract.errors import PrismError
 
 
@@ -24,6 +24,18 @@ def call(
     """Connect to the cluster for a single call."""
     with Client(settings.client_config()) as client:
         return client.call(method, request)
+
+
+def run_once(
+    settings: Settings,
+    operation: Operation[Arguments, Response],
+    /,
+    *arguments: Arguments.args,
+    **named: Arguments.kwargs,
+) -> Response:
+    """Connect to the cluster for a single operation."""
+    with Client(settings.client_config()) as client:
+        return client.run(operation, *arguments, **named)
 
 
 def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:

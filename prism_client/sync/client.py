@@ -1,10 +1,13 @@
 """A connection for code that calls the API itself and does not use asyncio, such as prismctl."""
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import iterate, run
 
@@ -13,6 +16,9 @@ if TYPE_CHECKING:
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
+Arguments = ParamSpec("Arguments")
+#: A function of `prism_client.aio.operations` that takes a connection.
+Operation = Callable[Concatenate[Connection, Arguments], Coroutine[Any, Any, Response]]
 
 
 class Client:
@@ -37,6 +43,20 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         run(self.connection.close())
+
+    def run(
+        self,
+        operation: Operation[Arguments, Response],
+        /,
+        *arguments: Arguments.args,
+        **named: Arguments.kwargs,
+    ) -> Response:
+        """Run an operation with this connection, and return its result."""
+        return run(operation(self.connection, *arguments, **named))
+
+    def sandbox(self, sandbox: sandbox_pb2.Sandbox | str) -> SandboxRef:
+        """Return the reference for the operations on a sandbox."""
+        return SandboxRef(self.connection, sandbox)
 
     def call(
         self,
