@@ -22,6 +22,8 @@ from bench.faults import processor_s
 from prism_cli.bench.figures import latencies_ms
 from prism_cli.bench.report import describe, format_figure
 from prism_client import AsyncSandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.sync.event_loop import run
 from tests.rigs.agent.process import AgentProcess
 from tests.rigs.ports import free_port
@@ -83,14 +85,14 @@ def _phases(
         sandboxes += run(
             target.async_prism.create_many(size, history="1h", disk="1Gi", labels=target.labels)
         )
-        run(sandboxes[-1].exec(["true"], helper=True))  # waits for the start
+        run(commands.run(reference_of(sandboxes[-1]), ["true"], helper=True))  # waits for the start
     yield "create", {"took_s": time.monotonic() - began_s}
     yield "first commands", load(1, 1)
     yield "later commands", load(2, 1 + turns)
     began_s = time.monotonic()
     run(agent.kill())
     run(agent.start())
-    run(sandboxes[-1].exec(["true"], check=True, helper=True))
+    run(commands.run(reference_of(sandboxes[-1]), ["true"], check=True, helper=True))
     yield "restart", {"took_s": time.monotonic() - began_s, "agent_cpu_s": processor_s(agent.pid)}
     yield "after the restart", load(2 + turns, 2 + turns)
     began_s = time.monotonic()

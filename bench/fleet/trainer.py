@@ -13,6 +13,7 @@ from prism.sandbox.v1.sandbox_pb2 import ExecRequest
 from bench.fleet.services import COMMANDS, CONTENT, DIRECTORY, FILE
 from prism_cli.bench.episodes import GROUP_SIZE
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, Submission
+from prism_client.aio.sandbox import reference_of
 
 _COMMAND: Final = f"echo {CONTENT.decode().strip()} >{DIRECTORY}/{FILE}"
 _LABELS: Final = {"run": "fleet", "model": "m-8b"}
@@ -38,10 +39,11 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -
 
 async def _goes_to_node(sandbox: AsyncSandbox) -> bool:
     """Let the SDK choose the route of a command, for which it may ask for a grant."""
-    sandbox._known_recoveries()  # noqa: SLF001 - as in `exec`, it tells the SDK the node
     first = ExecRequest()
     first.start.sandbox = sandbox.id
-    return (await sandbox._connection.route(first)).direct is not None  # noqa: SLF001
+    reference = reference_of(sandbox)
+    with reference.checking_recoveries():  # as in `exec`, it tells the SDK the node
+        return (await reference.connection.route(first)).direct is not None
 
 
 class Trainer:

@@ -17,8 +17,9 @@ from prism_cli.ssh.sftp import SandboxFiles
 from prism_cli.terminal.errors import format_error, print_message, printable
 from prism_client.aio.connection import Connection, send_known_recoveries
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.operations import commands
 from prism_client.aio.results import OutputLostError
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
@@ -152,8 +153,12 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     async def _keep_in_use(self) -> None:
         """Run an idle command, so that an open SFTP session keeps the sandbox from being idle."""
         with contextlib.suppress(PrismError), send_known_recoveries(ALL_RECOVERIES):
-            async with self._sandbox.start_exec(
-                "read line", stdin=True, on_disconnect="kill", helper=True
+            async with commands.start(
+                reference_of(self._sandbox),
+                "read line",
+                stdin=True,
+                on_disconnect="kill",
+                helper=True,
             ) as process:
                 await process.wait()
 
@@ -189,7 +194,8 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         if self.term_type is not None:
             env["TERM"] = self.term_type or "dumb"
             self._terminal = self._size()
-        return await self._sandbox.start_exec(
+        return await commands.start(
+            reference_of(self._sandbox),
             argv,
             env=env,
             user=self._user,

@@ -3,33 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
     READ_LIMIT_BYTES,
     CopyError,
     CopyResult,
-    check_size,
     run_copy,
 )
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
-from prism_client.aio.links import Attempts, Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
+from prism_client.aio.operations import files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import check_text, encode_text
-from prism_client.aio.streams.requests import RequestStream
-from prism_client.errors import ClientError, UnreachableError
+from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
-from prism_contract.errors import NotFoundError, PrismError
-from prism_contract.limits import CHUNK_BYTES_MAX
-from prism_contract.repeats import with_request_id
-from prism_contract.rpc.status import RemoteError
+from prism_contract.errors import NotFoundError
 from prism_contract.threads import run_in_thread
 
 
@@ -40,19 +33,11 @@ class AsyncFiles(HintsMixin):
     `PrismError`, whose reason names the errno, such as FILE_EACCES.
     """
 
-    def __init__(
-        self,
-        connection: Connection,
-        sandbox: str,
-        known_recoveries: Callable[[], str | None] = lambda: None,
-    ) -> None:
-        self._connection = connection
+    def __init__(self, sandbox: SandboxRef) -> None:
         self._sandbox = sandbox
-        self._known_recoveries = known_recoveries
-        self._reporting_if_raised = partial(connection.reporting_if_raised, sandbox)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._sandbox}>"
+        return f"<{type(self).__name__} of {self._sandbox.id}>"
 
     async def read(self, path: str, *, limit: int | None = READ_LIMIT_BYTES) -> str:
         """Return the contents of a text file in UTF-8. `limit` is as for `read_bytes`.
@@ -77,28 +62,7 @@ class AsyncFiles(HintsMixin):
         Raises:
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
         """
-        request = pb.ReadFileRequest(sandbox=self._sandbox, path=check_text("path", path))
-        with send_known_recoveries(self._known_recoveries()):
-            return await self._read(request, limit)
-
-    async def _read(self, request: pb.ReadFileRequest, limit: int | None) -> bytes:
-        reconnection = Reconnection(self._connection, on_sandbox=True)
-        while True:
-            parts: list[bytes] = []
-            size = 0
-            try:
-                async for response in self._connection.stream(
-                    lambda stubs: stubs.sandboxes.ReadFile,
-                    request,
-                    idle_timeout_s=self._connection.sandbox_timeout_s,
-                    attempts=reconnection.attempts,
-                ):
-                    parts.append(response.data)
-                    size += len(response.data)
-                    check_size(request.path, size, limit)
-                return b"".join(parts)
-            except PrismError as error:
-                await reconnection.wait(error)
+        return await files.read(self._sandbox, path, limit)
 
     async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
         """Write a file, and create missing parents. Nothing changes until all data has arrived.
@@ -112,50 +76,15 @@ class AsyncFiles(HintsMixin):
                 gets 0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
-        with send_known_recoveries(self._known_recoveries()):
+        with self._sandbox.checking_recoveries():
             try:
-                await self._write(path, contents, mode)
+                await files.write(self._sandbox, path, contents, mode=mode or 0)
             except NotFoundError:
                 parent = path.rstrip("/").rpartition("/")[0]
                 if not parent:
                     raise
                 await self.make_directory(parent)
-                await self._write(path, contents, mode)
-
-    async def _write(self, path: str, data: bytes, mode: int | None) -> None:
-        first = pb.WriteFileRequest(
-            sandbox=self._sandbox,
-            path=check_text("path", path),
-            mode=mode or 0,
-            data=data[:CHUNK_BYTES_MAX],
-        )
-        first = with_request_id(first)
-        reconnection = Reconnection(self._connection, on_sandbox=True)
-        while True:  # an interrupted write changes nothing
-            try:
-                return await self._send(first, data, reconnection.attempts)
-            except (RemoteError, UnreachableError) as error:
-                await reconnection.wait(error)
-
-    async def _send(self, first: pb.WriteFileRequest, data: bytes, attempts: Attempts) -> None:
-        call = await RequestStream.open(
-            self._connection, lambda it: it.sandboxes.WriteFile, first, attempts
-        )
-        try:
-            for begin in range(CHUNK_BYTES_MAX, len(data), CHUNK_BYTES_MAX):
-                request = pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])
-                if not await call.write(request):
-                    break
-            written = await call.finish()
-            self._connection.note_durable_step(self._sandbox, written.durable_step)
-        finally:
-            call.cancel()
-
-    async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
-        with send_known_recoveries(self._known_recoveries()):
-            response = await self._connection.call(method, request)
-        self._connection.note_durable_step(self._sandbox, getattr(response, "durable_step", 0))
-        return response
+                await files.write(self._sandbox, path, contents, mode=mode or 0)
 
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names.
@@ -164,52 +93,30 @@ class AsyncFiles(HintsMixin):
             WrongStateError: There are over 10,000, or their names are too long for one response;
                 the reason is TOO_MANY_FILES.
         """
-        request = pb.ListFilesRequest(sandbox=self._sandbox, path=check_text("path", path))
-        answer = await self._call(lambda stubs: stubs.sandboxes.ListFiles, request)
-        return [FileInfo.from_proto(each) for each in answer.files]
+        return [FileInfo.from_proto(it) for it in await files.list_directory(self._sandbox, path)]
 
     async def stat(self, path: str) -> FileInfo:
         """Return the attributes of a path. A symbolic link is not followed."""
-        request = pb.StatFileRequest(sandbox=self._sandbox, path=check_text("path", path))
-        return FileInfo.from_proto(
-            await self._call(lambda stubs: stubs.sandboxes.StatFile, request)
-        )
+        return FileInfo.from_proto(await files.stat(self._sandbox, path))
 
     async def exists(self, path: str) -> bool:
         """Return whether there is a file, a directory or a symbolic link at the path."""
-        try:
-            await self.stat(path)
-        except PrismError as error:
-            if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
-                raise
-            return False
-        return True
+        return await files.find(self._sandbox, path) is not None
 
     async def make_directory(self, path: str, *, mode: int = 0o755) -> None:
         """Create a directory with its parents. It is not an error if the directory exists.
 
         A `mode` of 0 means the default, 0755.
         """
-        request = pb.MakeDirectoryRequest(
-            sandbox=self._sandbox, path=check_text("path", path), parents=True, mode=mode
-        )
-        await self._call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        await files.make_directory(self._sandbox, path, mode=mode)
 
     async def move(self, source: str, target: str) -> None:
         """Rename a file or a directory. An existing file at the target is replaced."""
-        request = pb.MoveFileRequest(
-            sandbox=self._sandbox,
-            source_path=check_text("source", source),
-            target_path=check_text("target", target),
-        )
-        await self._call(lambda stubs: stubs.sandboxes.MoveFile, request)
+        await files.move(self._sandbox, source, target)
 
     async def remove(self, path: str, *, recursive: bool = False) -> None:
         """Delete a file, or a directory, which must be empty unless `recursive` is set."""
-        request = pb.RemoveFileRequest(
-            sandbox=self._sandbox, path=check_text("path", path), recursive=recursive
-        )
-        await self._call(lambda stubs: stubs.sandboxes.RemoveFile, request)
+        await files.remove(self._sandbox, path, recursive=recursive)
 
     @awaitable_context_manager
     async def watch(self, path: str, *, recursive: bool = False) -> AsyncFileWatch:
@@ -228,8 +135,8 @@ class AsyncFiles(HintsMixin):
         if not check_text("path", path).startswith("/"):
             # The "overflow" event of this client must have an absolute path too.
             path = (await self.stat(path)).path
-        request = pb.WatchFilesRequest(sandbox=self._sandbox, path=path, recursive=recursive)
-        stream = FileEventStream(self._connection, request)
+        request = pb.WatchFilesRequest(sandbox=self._sandbox.id, path=path, recursive=recursive)
+        stream = FileEventStream(self._sandbox.connection, request)
         try:
             await stream.receive()
         except BaseException:
@@ -261,9 +168,11 @@ class AsyncFiles(HintsMixin):
             CopyError: Some files could not be copied; `error.result` lists them.
         """
         copy = partial(
-            run_copy, self._connection, lambda it: it.upload(os.fspath(source), self._sandbox, path)
+            run_copy,
+            self._sandbox.connection,
+            lambda it: it.upload(os.fspath(source), self._sandbox.id, path),
         )
-        with send_known_recoveries(self._known_recoveries()), self._reporting_if_raised():
+        with self._sandbox.checking_recoveries(), self._sandbox.reporting_if_raised():
             try:
                 result = await copy()
             except NotFoundError:
@@ -306,10 +215,10 @@ class AsyncFiles(HintsMixin):
             ClientError: The files exceed `limit`; the reason is FILE_TOO_LARGE. Those that were
                 copied until then stay.
         """
-        with send_known_recoveries(self._known_recoveries()), self._reporting_if_raised():
+        with self._sandbox.checking_recoveries(), self._sandbox.reporting_if_raised():
             result = await run_copy(
-                self._connection,
-                lambda it: it.download(self._sandbox, path, os.fspath(destination), limit=limit),
+                self._sandbox.connection,
+                lambda it: it.download(self._sandbox.id, path, os.fspath(destination), limit=limit),
             )
         return _checked(result) if check else result
 

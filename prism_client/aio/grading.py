@@ -32,6 +32,7 @@ from prism_client.aio.grading_links import (
 from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, check_text, make_request, start_timeout_s
 from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
@@ -503,7 +504,7 @@ async def start_grader(
         removed = {it for it in submission.removed if not any(_is_in(at, (it,)) for at in hidden)}
         for path in sorted(removed):
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
-                await _remove(AsyncFiles(regional, sandbox.id), path)
+                await _remove(AsyncFiles(SandboxRef(regional, sandbox.id)), path)
         try:
             await _write(regional, sandbox, submission, hidden)
         except PrismError as error:

@@ -1,12 +1,11 @@
 """A sandbox, for asyncio."""
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final, Literal, cast
+from typing import cast
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
@@ -14,8 +13,8 @@ from typing_extensions import Unpack
 
 from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
-from prism_client.aio.connection import Connection, complete, send_known_recoveries
-from prism_client.aio.exec import AsyncExec, kill_if_started, never_repeat
+from prism_client.aio.connection import Connection, complete
+from prism_client.aio.exec import AsyncExec, never_repeat
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
@@ -28,52 +27,38 @@ from prism_client.aio.images import (
 from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox, get_with_usage
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.opening import awaitable_context_manager
+from prism_client.aio.operations import commands, sandboxes
+from prism_client.aio.operations.commands import OnDisconnect
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import (
     SandboxOptions,
     check_list,
-    check_text,
     check_texts,
-    encode_text,
     make_request,
     name_option,
     new_ttl,
-    positive_duration,
     start_timeout_s,
-    to_argv,
     to_bytes,
     to_millicores,
     to_seconds,
 )
 from prism_client.aio.results import (
-    ExecError,
-    OutputTooLargeError,
     Result,
     Usage,
-    check_time_limits,
-    describe_failure,
 )
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
-from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import (
-    PAUSED,
-    READY,
-    SAVED,
     report_refusals,
     wait_for_start,
-    wait_until,
 )
 from prism_client.hints import HintsMixin
 from prism_client.ports import to_target
-from prism_client.shells import bash_or_sh
 from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
 
 logger = logging.getLogger(__name__)
-
-OnDisconnect = Literal["keep", "kill"]
-_ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
 
 
 class AsyncSandbox(HintsMixin):
@@ -99,11 +84,11 @@ class AsyncSandbox(HintsMixin):
     ) -> None:
         #: The snapshot that the sandbox started from; None if unknown or from another region.
         self._origin = origin if origin and connection.to(sandbox) is connection else None
-        self._connection = connection = connection.to(sandbox)
+        self._reference = SandboxRef(connection, sandbox)
+        self._connection = self._reference.connection
         #: The last known record of the sandbox, which may still be starting.
         self._sandbox = sandbox
-        self._known_recoveries = partial(connection.known_recoveries, sandbox)
-        self.files = AsyncFiles(connection, sandbox.id, self._known_recoveries)
+        self.files = AsyncFiles(self._reference)
 
     @property
     def id(self) -> str:
@@ -197,9 +182,6 @@ class AsyncSandbox(HintsMixin):
         cpu_time: float | str | None = None,
         check: bool = False,
         output_limit: int | None = None,
-        listed_argv: Sequence[str] = (),
-        helper: bool = False,
-        resumes: bool = False,
     ) -> Result:
         """Run a command, and return its output and exit status.
 
@@ -225,9 +207,6 @@ class AsyncSandbox(HintsMixin):
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped. Default: more than 64 MiB is an
                 error.
-            listed_argv: Internal. As for `start_exec`.
-            helper: Internal. As for `start_exec`.
-            resumes: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -238,43 +217,20 @@ class AsyncSandbox(HintsMixin):
             LeaseExpiredError: The command has failed after an outage of the cluster had held it up.
             SandboxGoneError: The sandbox ended during the command.
         """
-        timeout_s = None if timeout is None else to_seconds("timeout", timeout)
-
-        def check_result(result: Result) -> None:
-            check_time_limits(result, timeout_s)
-            if check and result.exit_code:
-                raise ExecError(describe_failure(result), result)
-
-        data = encode_text("input", input) if isinstance(input, str) else input
-        process = await self.start_exec(
+        return await commands.run(
+            self._reference,
             command,
             session=session,
             bash=bash,
             cwd=cwd,
             env=env,
             user=user,
-            stdin=input is not None,
-            timeout=timeout_s,
+            input=input,
+            timeout=timeout,
             cpu_time=cpu_time,
-            on_disconnect="kill",
-            listed_argv=listed_argv,
-            helper=helper,
-            buffered=True,
-            resumes=resumes,
+            check=check,
+            output_limit=output_limit,
         )
-        with self._connection.reporting_if_raised(self.id):
-            try:
-                if data is None:
-                    result = await process.wait(output_limit=output_limit)
-                else:
-                    result = await process.communicate(data, output_limit=output_limit)
-            except BaseException as error:
-                await process.__aexit__(type(error), error, None)
-                if isinstance(error, OutputTooLargeError):  # a failure says more than its output
-                    check_result(error.result)
-                raise
-        check_result(result)
-        return result
 
     async def run_agent(
         self,
@@ -315,15 +271,23 @@ class AsyncSandbox(HintsMixin):
 
         async def run(resumes: bool) -> Result:
             argv = resumption.argv if resumes else [*command, "--", prompt]
-            async with self.start_exec(
-                argv, cwd=cwd, env=env, user=user, on_disconnect="kill", resumes=resumes
+            async with commands.start(
+                self._reference,
+                argv,
+                cwd=cwd,
+                env=env,
+                user=user,
+                on_disconnect="kill",
+                resumes=resumes,
             ) as process:
                 # The node does not notice a request to another address than that of `model`.
                 if self._sandbox.spec.repeat_with_network:
                     never_repeat(process)
                 return await process.wait(output_limit=output_limit)
 
-        run_helper = partial(self.exec, cwd=cwd, env=env, user=user, helper=True)
+        run_helper = partial(
+            commands.run, self._reference, cwd=cwd, env=env, user=user, helper=True
+        )
         return await run_resuming(resumption.agent, run, run_helper, self.history)
 
     @awaitable_context_manager
@@ -341,11 +305,6 @@ class AsyncSandbox(HintsMixin):
         timeout: float | str | None = None,
         cpu_time: float | str | None = None,
         on_disconnect: OnDisconnect = "keep",
-        listed_argv: Sequence[str] = (),
-        helper: bool = False,
-        omit_from_logs: bool = False,
-        buffered: bool = False,
-        resumes: bool = False,
     ) -> AsyncExec:
         """Start a command, and return while it runs.
 
@@ -365,69 +324,21 @@ class AsyncSandbox(HintsMixin):
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running while nobody reads its output, of which the last 16 MiB are kept. With
                 "kill", it waits when that much is unread.
-            listed_argv: Internal. The command line to show in command lists and in the history, if
-                `command` is a wrapper script.
-            helper: Internal. Command lists, logs and the history leave the command out.
-                It must be idempotent, because it can run again after the loss of a node.
-            omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
-            buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
-                depends on the command until then. A restorable sandbox then starts it sooner.
-            resumes: Internal. The command continues the session of a lost agent.
         """
-        if on_disconnect not in _ON_DISCONNECT:
-            text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
-            raise InvalidArgumentError(text, field="on_disconnect")
-        script = ""
-        if session or bash:
-            if not isinstance(command, str):
-                option = "session" if session else "bash=True"
-                raise TypeError(f"{option} needs a text as command: no shell interprets a sequence")
-            if check_text("session", session):  # a model can write half of a surrogate pair
-                script = command.encode(errors="replace").decode()
-                command = ()
-            else:
-                listed_argv = listed_argv or to_argv(command)
-                command = bash_or_sh("-c", command)
-        request = pb.ExecStart(
-            sandbox=self.id,
-            argv=to_argv(command),
+        return await commands.start(
+            self._reference,
+            command,
             session=session,
-            command=script,
-            env=check_texts("env", env),
-            cwd=check_text("cwd", cwd),
-            user=check_text("user", user),
-            stdin=stdin or terminal is not None,
-            terminal=pb.WindowSize(rows=terminal[0], columns=terminal[1]) if terminal else None,
-            timeout=positive_duration("timeout", timeout),
-            cpu_time=positive_duration("cpu_time", cpu_time),
-            on_disconnect=_ON_DISCONNECT[on_disconnect],
-            listed_argv=[check_text("listed_argv", each) for each in listed_argv],
-            helper=helper,
-            omit_from_logs=omit_from_logs,
-            buffered=buffered,
-            resumes=resumes,
-            wait_ready=True,
+            bash=bash,
+            cwd=cwd,
+            env=env,
+            user=user,
+            stdin=stdin,
+            terminal=terminal,
+            timeout=timeout,
+            cpu_time=cpu_time,
+            on_disconnect=on_disconnect,
         )
-        for wait in tuple(self._connection.before_exec.get(self.id, ())):
-            await wait()
-        stream = ExecStream(
-            self._connection,
-            self.id,
-            request,
-            skips_unread=on_disconnect == "keep",
-            is_reading=False,
-            checks_exit=False,
-            may_lose_input=terminal is not None,
-            only_receives=on_disconnect == "kill" and not request.stdin,
-        )
-        try:
-            with send_known_recoveries(self._known_recoveries()):
-                await stream.open()
-        except asyncio.CancelledError:
-            if on_disconnect == "kill":
-                await kill_if_started(self._connection, self.id, stream)
-            raise
-        return AsyncExec(self._connection, self.id, stream)
 
     @awaitable_context_manager
     async def attach(self, exec_id: str, *, after: int = 0) -> AsyncExec:
@@ -438,22 +349,11 @@ class AsyncSandbox(HintsMixin):
             after: Skip this number of bytes of its output. If the output after them is no longer
                 stored, the reader first gets `OutputLostError`.
         """
-        stream = ExecStream(
-            self._connection,
-            self.id,
-            exec_id=check_text("exec_id", exec_id),
-            after_sequence=after,
-            skips_unread=True,
-            is_reading=False,
-            checks_exit=False,
-        )
-        await stream.open()
-        return AsyncExec(self._connection, self.id, stream)
+        return await commands.attach(self._reference, exec_id, after=after)
 
     async def execs(self) -> list[ExecInfo]:
         """Return the commands that were started in the sandbox, also those that have ended."""
-        request = pb.ListExecsRequest(sandbox=self.id)
-        answer = await self._connection.call(lambda stubs: stubs.sandboxes.ListExecs, request)
+        answer = await commands.list_all(self._reference)
         return [ExecInfo.from_proto(each) for each in answer.execs]
 
     async def connections(self, *, only_refused: bool = False) -> ConnectionLog:
@@ -462,8 +362,7 @@ class AsyncSandbox(HintsMixin):
         Args:
             only_refused: Return only the refused connections.
         """
-        request = pb.ListConnectionsRequest(sandbox=self.id, only_refused=only_refused)
-        answer = await self._connection.call(lambda stubs: stubs.sandboxes.ListConnections, request)
+        answer = await sandboxes.list_connections(self._reference, only_refused=only_refused)
         return ConnectionLog.from_proto(answer)
 
     @asynccontextmanager
@@ -528,10 +427,7 @@ class AsyncSandbox(HintsMixin):
     async def info(self) -> SandboxInfo:
         """Return the current state and the properties of the sandbox."""
         await self._wait_for_start()
-        request = pb.GetSandboxRequest(sandbox=self.id)
-        return SandboxInfo.from_proto(
-            await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-        )
+        return SandboxInfo.from_proto(await sandboxes.get(self._reference))
 
     async def usage(self) -> Usage | None:
         """Return the resource usage of the sandbox on its node so far, also between commands.
@@ -548,8 +444,7 @@ class AsyncSandbox(HintsMixin):
 
     async def explain(self) -> str:
         """Say what the sandbox waits for and when it may start, or why it is on its node."""
-        request = pb.GetSandboxRequest(sandbox=self.id, with_explanation=True)
-        record = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        record = await sandboxes.get(self._reference, with_explanation=True)
         return "\n".join(record.explanation)
 
     async def update(
@@ -599,7 +494,6 @@ class AsyncSandbox(HintsMixin):
             reserved_memory_bytes=to_bytes("reserved_memory", reserved_memory),
         )
         request = pb.UpdateSandboxRequest(
-            sandbox=self.id,
             labels=check_texts("labels", labels),
             ttl=new_ttl(ttl),
             limits=limits if limits.ByteSize() else None,
@@ -609,7 +503,7 @@ class AsyncSandbox(HintsMixin):
         )
         await self._wait_for_start()
         try:
-            await self._connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+            await sandboxes.update(self._reference, request)
         except PrismError as error:
             error.message = name_option(error.message)
             raise
@@ -629,13 +523,9 @@ class AsyncSandbox(HintsMixin):
                 its runtime needs a restart to add a network.
         """
         added = parse_rules(rules)
-        request = pb.UpdateSandboxRequest(
-            sandbox=self.id,
-            add_allow=added.allow,
-            add_allow_dns=added.allow_dns,
-        )
+        request = pb.UpdateSandboxRequest(add_allow=added.allow, add_allow_dns=added.allow_dns)
         await self._wait_for_start()
-        await self._connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+        await sandboxes.update(self._reference, request)
 
     async def pause(self, *, to_disk: bool = False) -> None:
         """Freeze all processes. They keep their memory, and use no CPU time.
@@ -647,21 +537,15 @@ class AsyncSandbox(HintsMixin):
                 `SandboxInfo.can_save_memory`.
         """
         await self._wait_for_start()
-        request = pb.PauseSandboxRequest(sandbox=self.id, to_disk=to_disk)
-        paused = await self._connection.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
-        await wait_until(self._connection, paused, SAVED if to_disk else PAUSED)
+        await (await sandboxes.pause(self._reference, to_disk=to_disk)).wait()
 
     async def resume(self) -> None:
         """Continue the processes of a paused sandbox, also of one that is paused to disk."""
-        request = pb.ResumeSandboxRequest(sandbox=self.id)
-        resumed = await self._connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
-        await wait_until(self._connection, resumed, READY, on_change=report_refusals())
+        await (await sandboxes.resume(self._reference)).wait(report_refusals())
 
     async def stop(self) -> None:
         """End all processes. The files stay; `start` starts the sandbox again."""
-        request = pb.StopSandboxRequest(sandbox=self.id)
-        stopping = await self._connection.call(lambda stubs: stubs.sandboxes.StopSandbox, request)
-        await wait_until(self._connection, stopping, pb.SANDBOX_STATE_STOPPED)
+        await (await sandboxes.stop(self._reference)).wait()
 
     async def start(self) -> None:
         """Start a stopped sandbox again, with its files, and wait until it accepts commands.
@@ -669,10 +553,7 @@ class AsyncSandbox(HintsMixin):
         Raises:
             WrongStateError: The sandbox is not stopped.
         """
-        request = pb.StartSandboxRequest(sandbox=self.id)
-        starting = await self._connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
-        stopped = (pb.SANDBOX_STATE_STOPPED,)
-        await wait_until(self._connection, starting, READY, stopped, report_refusals())
+        await (await sandboxes.start(self._reference)).wait(report_refusals())
 
     async def restart(self) -> None:
         """Stop the sandbox if it runs, and start it again."""
@@ -697,7 +578,7 @@ class AsyncSandbox(HintsMixin):
         Raises:
             WrongStateError: The sandbox has the image "host", which no other machine has.
         """
-        with send_known_recoveries(self._known_recoveries()):
+        with self._reference.checking_recoveries():
             return (await commit_sandbox(self._connection, self.id, image, changes)).digest
 
     async def snapshot(
@@ -725,7 +606,7 @@ class AsyncSandbox(HintsMixin):
             AlreadyExistsError: There is a snapshot with this name.
             WrongStateError: `with_memory` is True, but the processes cannot be saved.
         """
-        with send_known_recoveries(self._known_recoveries()):
+        with self._reference.checking_recoveries():
             saved = await create_snapshot(
                 self._connection,
                 self.id,
@@ -755,9 +636,7 @@ class AsyncSandbox(HintsMixin):
             WrongStateError: The sandbox is a virtual machine that is paused.
         """
         since = self._snapshot_name(since)
-        return await compare(
-            self._connection, since, path, sandbox=self.id, known_recoveries=self._known_recoveries
-        )
+        return await compare(self._reference, since, path)
 
     async def submission(
         self,
@@ -787,7 +666,7 @@ class AsyncSandbox(HintsMixin):
             WrongStateError: The sandbox is a virtual machine that is paused.
         """
         size_bytes = to_bytes("limit", limit)
-        with send_known_recoveries(self._known_recoveries()):
+        with self._reference.checking_recoveries():
             taken = await take_submission(
                 self._connection,
                 self.id,
@@ -824,7 +703,7 @@ class AsyncSandbox(HintsMixin):
         """
         name = self._snapshot_name(snapshot)
         self._origin = None
-        with send_known_recoveries(self._known_recoveries()):
+        with self._reference.checking_recoveries():
             self._sandbox = await restore_sandbox(self._connection, self.id, name)
         return [*self._sandbox.lost_programs]
 
@@ -863,13 +742,15 @@ class AsyncSandbox(HintsMixin):
         if options.get("snapshot"):
             raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
         batch = fork_sandbox(connection, self.id, request, count, memory=with_memory)
-        with (
-            send_known_recoveries(self._known_recoveries()),
-            connection.reporting_if_raised(self.id),
-        ):
+        with self._reference.checking_recoveries(), self._reference.reporting_if_raised():
             created = await start_all(connection, batch, start_timeout_s(options))
         return [AsyncSandbox(connection, sandbox) for sandbox in created]
 
     async def delete(self) -> None:
         """Delete the sandbox with its files. Does nothing if it does not exist any more."""
         await delete_sandbox(self._connection, self.id)
+
+
+def reference_of(sandbox: AsyncSandbox) -> SandboxRef:
+    """Return the reference with which Prism's own code calls operations on a sandbox."""
+    return sandbox._reference

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
+from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
@@ -23,6 +23,7 @@ from prism_client.aio.copying import (
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -148,24 +149,19 @@ async def _join(
 
 
 async def compare(
-    connection: Connection,
-    since: str,
-    path: str,
-    *,
-    sandbox: str = "",
-    snapshot: str = "",
-    known_recoveries: Callable[[], str | None] = lambda: None,
+    source: SandboxRef | Connection, since: str, path: str, snapshot: str = ""
 ) -> AsyncDiff:
-    """Return the changes in a sandbox or in a snapshot."""
+    """Return the changes in a sandbox, or with a connection those in a snapshot."""
+    sandbox = source if isinstance(source, SandboxRef) else SandboxRef(source, "")
     request = pb.ListChangesRequest(
-        sandbox=sandbox,
+        sandbox=sandbox.id,
         snapshot=snapshot,
         since=check_text("since", since),
         path=check_text("path", path),
     )
-    with send_known_recoveries(known_recoveries()):
-        changes = (await list_changes(connection, request)).changes
-    return AsyncDiff(connection, request, changes, known_recoveries)
+    with sandbox.checking_recoveries():
+        changes = (await list_changes(sandbox.connection, request)).changes
+    return AsyncDiff(sandbox, request, changes)
 
 
 class AsyncDiff:
@@ -177,14 +173,10 @@ class AsyncDiff:
     """
 
     def __init__(
-        self,
-        connection: Connection,
-        request: pb.ListChangesRequest,
-        changes: Iterable[pb.Change],
-        known_recoveries: Callable[[], str | None],
+        self, sandbox: SandboxRef, request: pb.ListChangesRequest, changes: Iterable[pb.Change]
     ) -> None:
-        self._connection = connection
-        self._known_recoveries = known_recoveries
+        self._connection = sandbox.connection
+        self._sandbox = sandbox
         self._request = request
         self._paths: dict[int, list[str]] = {kind: [] for kind in pb.ChangeType.values()}
         for change in changes:
@@ -232,7 +224,7 @@ class AsyncDiff:
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
         request = self._read_request(path, "patch", with_ignored)
-        with send_known_recoveries(self._known_recoveries()):
+        with self._sandbox.checking_recoveries():
             return await read_patch(self._connection, request, limit)
 
     async def save(
@@ -264,7 +256,7 @@ class AsyncDiff:
 
         try:
             target = resolve_local(destination)
-            with ExitStack() as stack, send_known_recoveries(self._known_recoveries()):
+            with ExitStack() as stack, self._sandbox.checking_recoveries():
                 # The stack closes the file even if a cancellation drops the result.
                 file = await run_in_thread(lambda: stack.enter_context(open(target, "wb")))
                 reset = rewind if file.seekable() else None

@@ -24,7 +24,9 @@ from deepagents.backends.sandbox import BaseSandbox
 from prism_client import ExecTimeoutError, InvalidArgumentError, Result, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
+from prism_client.aio.operations import commands
 from prism_client.aio.options import to_seconds
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.idle import call_awake
 from prism_client.integrations.results import memory_note, with_usage
@@ -117,7 +119,9 @@ class PrismSandbox(BaseSandbox):
 
     async def _exec(self, argv: list[str], **options: Any) -> Result:
         with self._faults.guard():
-            call = partial(self._async.exec, argv, user=self._user, **options)
+            call = partial(
+                commands.run, reference_of(self._async), argv, user=self._user, **options
+            )
             return await call_awake(self._async, call)
 
     async def _execute(self, command: str, timeout: float | None) -> ExecuteResponse:

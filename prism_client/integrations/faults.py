@@ -1,11 +1,13 @@
 """Keeps faults of the cluster away from models and scores (docs/adr/0254)."""
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.rollouts import is_fault
 from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import ClusterFaultError
@@ -43,14 +45,14 @@ class FaultLatch:
             self.check()
             raise
 
-    async def probe(self, run: Callable[..., Awaitable[object]]) -> None:
-        """Remember a fault of a sandbox that no call has noticed. `run` is the sandbox's `exec`.
+    async def probe(self, sandbox: SandboxRef) -> None:
+        """Remember a fault of a sandbox that no call has noticed.
 
         A file call would miss that the processes are lost, because a stopped sandbox has its files.
         The image need not have the program: that error is no fault of the cluster.
         """
         with suppress(PrismError), self.guard():
-            await run(["true"], helper=True, timeout=_PROBE_TIMEOUT_S)
+            await commands.run(sandbox, ["true"], helper=True, timeout=_PROBE_TIMEOUT_S)
 
 
 def is_in_recovery(sandbox: pb.Sandbox) -> bool:

@@ -40,14 +40,17 @@ from minisweagent import environments
 from minisweagent.environments.docker import DockerEnvironment, DockerEnvironmentConfig
 from pydantic import Field, field_validator
 
-from prism_client import ClusterFaultError, ExecTimeoutError, PrismError, Sandbox
+from prism_client import ClusterFaultError, ExecTimeoutError, PrismError, Result, Sandbox
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
+from prism_client.aio.operations import commands
 from prism_client.aio.rollouts import ATTEMPTS
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import start_entrypoint
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.results import memory_note, output_of
 from prism_client.shells import bash_or_sh
+from prism_client.sync.event_loop import run
 
 #: Runs a program with standard error redirected to standard output, which keeps their order.
 _MERGE_OUTPUT: Final = ("/bin/sh", "-c", 'exec "$@" 2>&1', "sh")
@@ -127,8 +130,11 @@ class PrismEnvironment(DockerEnvironment):
         names = {"system": "-s", "node": "-n", "release": "-r", "version": "-v", "machine": "-m"}
         command = "; ".join(f"uname {option}" for option in names.values())
         with self._faults.guard():
-            values = self._sandbox.exec(command, check=True, helper=True).stdout.splitlines()
-        return dict(zip(names, values, strict=True))
+            result = self._exec(command, check=True, helper=True)
+        return dict(zip(names, result.stdout.splitlines(), strict=True))
+
+    def _exec(self, command: str | list[str], **options: Any) -> Result:
+        return run(commands.run(reference_of(self._sandbox._async), command, **options))
 
     def execute(
         self, action: dict[str, Any], cwd: str = "", *, timeout: int | None = None
@@ -152,7 +158,7 @@ class PrismEnvironment(DockerEnvironment):
         output: dict[str, Any]
         try:
             with self._faults.guard():
-                result = self._sandbox.exec(
+                result = self._exec(
                     bash_or_sh(*argv[1:], before="exec 2>&1")
                     if argv[0] == "bash"
                     else [*_MERGE_OUTPUT, *argv],

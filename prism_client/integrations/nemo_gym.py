@@ -19,6 +19,8 @@ from nemo_gym.sandbox.providers.base import (
 
 from prism_client import AsyncSandbox, ClusterFaultError, ExecTimeoutError, InvalidArgumentError
 from prism_client.aio.lifecycle import delete_quietly
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.faults import FaultLatch
 from prism_client.shells import bash_or_sh
 from prism_contract.threads import run_in_thread
@@ -90,7 +92,8 @@ class PrismProvider:
         rollout: _Rollout = handle.raw
         try:
             with rollout.faults.guard():
-                result = await rollout.sandbox.exec(
+                result = await commands.run(
+                    reference_of(rollout.sandbox),
                     bash_or_sh("-c", command),
                     cwd=cwd or "",
                     env=env,

@@ -23,7 +23,6 @@ import sys
 import tempfile
 import uuid
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -43,12 +42,15 @@ from swerex.runtime.remote import RemoteRuntime
 from swerex.utils.log import get_logger
 from swerex.utils.wait import _wait_until_alive
 
-from prism_client import PrismError, Sandbox
+from prism_client import Exec, PrismError, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
 from prism_client.integrations.faults import FaultLatch
+from prism_client.sync.event_loop import run, run_from_loop
 from prism_contract.threads import run_in_thread
 
 #: The server of SWE-ReX listens on this port inside the sandbox.
@@ -165,12 +167,9 @@ class _Runtime(RemoteRuntime):
             return await self._send("POST", f"{self._api_url}/{endpoint}", **options)
         except (aiohttp.ClientError, asyncio.TimeoutError):
             # A broken connection has no reason, but the error of a command has one.
-            await self._faults.probe(self._exec)
+            await run_from_loop(self._faults.probe(reference_of(self._sandbox._async)))
             self._faults.check()
             raise
-
-    async def _exec(self, command: list[str], **options: Any) -> None:
-        await run_in_thread(partial(self._sandbox.exec, command, **options))
 
 
 def _upload_form(request: UploadRequest, stack: ExitStack) -> aiohttp.FormData:
@@ -312,10 +311,12 @@ class PrismDeployment(AbstractDeployment):
         arguments = shlex.join(["--port", str(_PORT), "--auth-token", token])
         # As in Docker, the server inherits what the ENTRYPOINT sets up, such as an environment.
         entrypoint = [] if "start_command" in options else read_entrypoint(sandbox)
-        server = sandbox.start_exec(
+        start = commands.start(
+            reference_of(sandbox._async),
             [*entrypoint, "/bin/sh", "-c", command.format(arguments)],
             listed_argv=["swerex-remote", "--port", str(_PORT)],  # without the token
         )
+        server = Exec(run(start))
         self._server_id = server.id
         # Disconnect, because the server would block if its output were not read.
         server.disconnect()

@@ -10,11 +10,12 @@ from typing_extensions import Unpack
 
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
+from prism_client.aio.operations.commands import OnDisconnect
 from prism_client.aio.options import (
     SandboxOptions,
 )
 from prism_client.aio.results import Result, Usage
-from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import enter, run, wrap_each
 from prism_client.sync.exec import Exec
@@ -118,9 +119,6 @@ class Sandbox(HintsMixin):
         cpu_time: float | str | None = None,
         check: bool = False,
         output_limit: int | None = None,
-        listed_argv: Sequence[str] = (),
-        helper: bool = False,
-        resumes: bool = False,
     ) -> Result:
         """Run a command, and return its output and exit status.
 
@@ -146,9 +144,6 @@ class Sandbox(HintsMixin):
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped. Default: more than 64 MiB is an
                 error.
-            listed_argv: Internal. As for `start_exec`.
-            helper: Internal. As for `start_exec`.
-            resumes: Internal. As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
@@ -172,9 +167,6 @@ class Sandbox(HintsMixin):
                 cpu_time=cpu_time,
                 check=check,
                 output_limit=output_limit,
-                listed_argv=listed_argv,
-                helper=helper,
-                resumes=resumes,
             )
         )
 
@@ -227,11 +219,6 @@ class Sandbox(HintsMixin):
         timeout: float | str | None = None,
         cpu_time: float | str | None = None,
         on_disconnect: OnDisconnect = "keep",
-        listed_argv: Sequence[str] = (),
-        helper: bool = False,
-        omit_from_logs: bool = False,
-        buffered: bool = False,
-        resumes: bool = False,
     ) -> Exec:
         """Start a command, and return while it runs.
 
@@ -251,14 +238,6 @@ class Sandbox(HintsMixin):
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running while nobody reads its output, of which the last 16 MiB are kept. With
                 "kill", it waits when that much is unread.
-            listed_argv: Internal. The command line to show in command lists and in the history, if
-                `command` is a wrapper script.
-            helper: Internal. Command lists, logs and the history leave the command out.
-                It must be idempotent, because it can run again after the loss of a node.
-            omit_from_logs: Internal. Leaves the output out of the sandbox's logs.
-            buffered: Internal. The caller only calls `wait` or `communicate`, and does nothing that
-                depends on the command until then. A restorable sandbox then starts it sooner.
-            resumes: Internal. The command continues the session of a lost agent.
         """
         return Exec(
             run(
@@ -274,11 +253,6 @@ class Sandbox(HintsMixin):
                     timeout=timeout,
                     cpu_time=cpu_time,
                     on_disconnect=on_disconnect,
-                    listed_argv=listed_argv,
-                    helper=helper,
-                    omit_from_logs=omit_from_logs,
-                    buffered=buffered,
-                    resumes=resumes,
                 )
             )
         )

@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams import archives
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import KIB
@@ -27,7 +28,7 @@ SUDOERS: Final = f"{USER} ALL=(ALL:ALL) NOPASSWD: ALL"
 
 async def add_user(connection: Connection, sandbox_id: str) -> None:
     """Add `user` and its home directory to a new sandbox, unless its image has them."""
-    files = AsyncFiles(connection, sandbox_id)
+    files = AsyncFiles(SandboxRef(connection, sandbox_id))
     users = await _read(files, "/etc/passwd")
     if account := next((fields for fields in _lines(users) if fields[0] == USER), None):
         # `useradd` creates no home directory by default, but commands begin there.

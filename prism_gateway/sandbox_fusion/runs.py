@@ -15,9 +15,10 @@ import msgspec
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox, delete_quietly
+from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
 from prism_contract.limits import MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MIB
@@ -212,11 +213,13 @@ class Run:
         """Check the tools before the program can remove them, and write the files."""
         language = self._language
         request = self._request
-        commands = (*language.compile[:1], language.run[0])
+        programs = (*language.compile[:1], language.run[0])
         # A relative path names a file of the request or of the compiler, which does not exist yet.
-        tools = (it for it in commands if it.startswith("/") or "/" not in it)
+        tools = (it for it in programs if it.startswith("/") or "/" not in it)
         script = _PREPARE + language.setup
-        result = await sandbox.exec(["sh", "-c", script, "sh", *tools], helper=True)
+        result = await commands.run(
+            reference_of(sandbox), ["sh", "-c", script, "sh", *tools], helper=True
+        )
         if result.signal:
             raise PrismError(describe_failure(result))
         if result.exit_code:
@@ -273,7 +276,8 @@ class Run:
         limit = f"ulimit -s {self._memory_bytes // 1024} 2>/dev/null;" if self._memory_bytes else ""
         began_s = time.monotonic()
         try:
-            result = await sandbox.exec(
+            result = await commands.run(
+                reference_of(sandbox),
                 ["sh", "-c", f'{limit} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
                 cpu_time=cpu_s,
                 timeout=self._timeout_s(cpu_s),

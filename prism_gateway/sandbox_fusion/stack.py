@@ -6,7 +6,8 @@ addresses below free, so a preloaded library can map the rest.
 
 from typing import Final
 
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.limits import MIB
 
 #: The largest stack that gVisor maps.
@@ -51,4 +52,6 @@ async def is_smaller(sandbox: AsyncSandbox, limit_bytes: int) -> bool:
 async def build_library(sandbox: AsyncSandbox) -> bool:
     """Create `LIBRARY`. Return False if the image cannot compile C."""
     command = f"cc -shared -fPIC -x c - -o {LIBRARY}"
-    return (await sandbox.exec(command, input=_SOURCE, helper=True)).exit_code == 0
+    return (
+        await commands.run(reference_of(sandbox), command, input=_SOURCE, helper=True)
+    ).exit_code == 0

@@ -430,14 +430,17 @@ async def test_a_resize_without_a_terminal_does_not_end_the_command(engine: Engi
     stream.resize.assert_not_called()  # the node would end the stream with an error
 
 
-async def test_top_has_one_row_for_each_process_or_fails(engine: Engine) -> None:
+async def test_top_has_one_row_for_each_process_or_fails(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     container = await _create(engine)
     container.status = "running"
-    container.box = box = AsyncMock()
-    box.handle.exec.return_value = Mock(stdout="7 1 sh -c a\r b c d\n", exit_code=0)
+    container.box = AsyncMock()
+    monkeypatch.setattr("prism_client.aio.operations.commands.run", run := AsyncMock())
+    run.return_value = Mock(stdout="7 1 sh -c a\r b c d\n", exit_code=0)
     listed = await _ask(engine, f"GET /containers/{container.id}/top")
     assert [row[0] for row in listed["Processes"]] == ["7"]
-    box.handle.exec.return_value = Mock(stdout="", exit_code=127)
+    run.return_value = Mock(stdout="", exit_code=127)
     with pytest.raises(DockerError, match="cannot list"):
         await _ask(engine, f"GET /containers/{container.id}/top")
 

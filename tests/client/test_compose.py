@@ -585,18 +585,22 @@ async def test_a_health_check_gets_all_retries_in_the_working_directory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("asyncio.sleep", AsyncMock())
-    sandbox = Mock(exec=AsyncMock(side_effect=[Mock(exit_code=1), Mock(exit_code=0)]))
+    run = AsyncMock(side_effect=[Mock(exit_code=1), Mock(exit_code=0)])
+    monkeypatch.setattr("prism_client.aio.operations.commands.run", run)
     check = HealthCheck("a", interval_s=1e-9, retries=2)
-    await wait_until_healthy(sandbox, Service("web", working_dir="/app"), check, "")
-    assert sandbox.exec.call_args.kwargs["cwd"] == "/app"
+    await wait_until_healthy(Mock(), Service("web", working_dir="/app"), check, "")
+    assert run.call_args.kwargs["cwd"] == "/app"
 
 
-async def test_a_health_check_that_an_outage_has_held_up_does_not_count() -> None:
+async def test_a_health_check_that_an_outage_has_held_up_does_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     results = [LeaseExpiredError(Result(1)), Mock(exit_code=0)]
-    sandbox = Mock(exec=AsyncMock(side_effect=results))
+    run = AsyncMock(side_effect=results)
+    monkeypatch.setattr("prism_client.aio.operations.commands.run", run)
     check = HealthCheck("a", interval_s=1e-9, retries=1)
-    await wait_until_healthy(sandbox, Service("web"), check, "")
-    assert sandbox.exec.call_count == 2
+    await wait_until_healthy(Mock(), Service("web"), check, "")
+    assert run.call_count == 2
 
 
 async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:

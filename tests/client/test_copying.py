@@ -19,6 +19,7 @@ from prism_client.aio import copying
 from prism_client.aio.connection import Connection
 from prism_client.aio.copy_paths import LocalDestination, SandboxPaths
 from prism_client.aio.copying import Copier, OnProgress
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.snapshot_files import AsyncSnapshotFiles
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
@@ -176,22 +177,22 @@ async def test_writes_and_copies_outlast_an_outage(
     source: Any = SlowSource()
     outcomes = [node_unreachable("broken"), UnreachableError("outage"), pb.WriteArchiveResponse()]
     upload.finish.side_effect = outcomes * 2
-    await AsyncFiles(source, "web").write("a", "data")
-    await AsyncFiles(source, "web").upload(tmp_path, "a")
+    await AsyncFiles(SandboxRef(source, "web")).write("a", "data")
+    await AsyncFiles(SandboxRef(source, "web")).upload(tmp_path, "a")
     assert upload.finish.call_count == 6
 
 
 async def test_the_upload_of_a_missing_file_creates_no_directory(tmp_path: Path) -> None:
     connection = AsyncMock(reporting_if_raised=nullcontext)
     with pytest.raises(NotFoundError):
-        await AsyncFiles(connection, "web").upload(tmp_path / "missing", "/new/file")
+        await AsyncFiles(SandboxRef(connection, "web")).upload(tmp_path / "missing", "/new/file")
     connection.call.assert_not_called()
 
 
 async def test_nothing_exists_below_a_file() -> None:
     connection = Mock(call=AsyncMock(side_effect=ClientError("a", reason="FILE_ENOTDIR")))
     connection.timeout_s = 30.0
-    assert not await AsyncFiles(connection, "web").exists("/etc/passwd/a")
+    assert not await AsyncFiles(SandboxRef(connection, "web")).exists("/etc/passwd/a")
     assert not await AsyncSnapshotFiles(connection, "task").exists("/etc/passwd/a")
 
 

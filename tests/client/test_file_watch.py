@@ -7,12 +7,14 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncFiles
+from prism_client.aio.operations.reference import SandboxRef
 
 
 def files_with(call: Mock) -> AsyncFiles:
     link = Mock()
     link.stubs.sandboxes.WatchFiles.return_value = call
-    return AsyncFiles(Mock(route=AsyncMock(return_value=link), sandbox_timeout_s=60), "web")
+    connection = Mock(route=AsyncMock(return_value=link), sandbox_timeout_s=60)
+    return AsyncFiles(SandboxRef(connection, "web"))
 
 
 async def test_a_cancelled_start_ends_the_call() -> None:

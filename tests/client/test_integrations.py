@@ -9,8 +9,8 @@ import subprocess
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import BinaryIO
-from unittest.mock import AsyncMock, MagicMock, Mock
+from typing import Any, BinaryIO
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -111,6 +111,15 @@ def test_annotations_in_the_code_of_an_agent_are_evaluated(monkeypatch: pytest.M
     assert result["text"] == "True"
 
 
+def _executor_with(process: Mock, framework: Mock) -> Any:
+    """Return an executor of smolagents whose Python process is a stand-in."""
+    with (
+        patch("prism_client.aio.operations.commands.start", AsyncMock()),
+        patch("prism_client.Exec", return_value=process),
+    ):
+        return create_executor(Mock(), framework)
+
+
 @pytest.mark.parametrize("data", [b"\x89PNG", b"%!PS-Adobe-3.0 EPSF-3.0"])
 def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None:
     def open_image(file: BinaryIO, formats: list[str]) -> None:
@@ -130,7 +139,7 @@ def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None
     process = MagicMock(write=answer)
     framework = Mock()
     framework.Image.open = open_image
-    executor = create_executor(Mock(start_exec=Mock(return_value=process)), framework)
+    executor = _executor_with(process, framework)
     with suppress(OSError):
         executor.run_code_raise_errors("final_answer(image)")
     assert framework.deserialize.called == (data == b"\x89PNG")
@@ -138,7 +147,7 @@ def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None
 
 def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents() -> None:
     process = MagicMock(wait=Mock(side_effect=UNREADABLE))
-    executor = create_executor(Mock(start_exec=Mock(return_value=process)), Mock())
+    executor = _executor_with(process, Mock())
     with pytest.raises(ClusterFaultError):
         executor.run_code_raise_errors("import numpy")
 

@@ -13,6 +13,8 @@ import pytest
 from prism_agent.data.disks.disk import DISK
 from prism_agent.linux import loop_device
 from prism_client import AsyncPrism, AsyncSandbox, PrismError
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_contract.image_names import step_name
 from tests import needs
 from tests.integration.replication import replicated
@@ -95,7 +97,7 @@ async def test_calls_wait_for_a_slow_step_beyond_their_timeouts(
             prism.create(snapshot=name),
             sandbox.diff(since=1),
             sandbox.exec("printf bad > /a", timeout=3 * slack, check=True),
-            sandbox.exec("touch /helper", helper=True),
+            commands.run(reference_of(sandbox), "touch /helper", helper=True),
             sandbox.files.write("/written", "new"),
             sandbox.files.make_directory("/made"),
             sandbox.files.upload(tmp_path / "upload", "/uploaded"),
@@ -138,7 +140,7 @@ async def test_a_restarted_agent_gives_no_step_later_files(tmp_path: Path) -> No
         (tmp_path / "full").touch()
         await sandbox.exec("printf 3 > /a")
         await sandbox.exec("printf 4 > /a")
-        await sandbox.exec("printf 5 > /a", helper=True)
+        await commands.run(reference_of(sandbox), "printf 5 > /a", helper=True)
         await restart("full")
         await sandbox.exec("true")
         assert await contents(sandbox) == ["1", "2", None, None, "5"]

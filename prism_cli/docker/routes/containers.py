@@ -19,6 +19,8 @@ from prism_cli.docker.settings import (
     read_restart_policy,
 )
 from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, parse_signal
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name
 from prism_contract.limits import MIB
@@ -305,10 +307,13 @@ async def top(engine: Engine, call: Call, name: str) -> Any:
     """Return the processes of a container, with their PIDs inside the container."""
     if call.text("ps_args") not in ("", "-ef"):
         raise refuse("options of top", "run ps with `docker exec`")
-    result = (
-        await engine.container(name)
-        .running_box()
-        .handle.exec(_TOP, user="0", timeout=_TOP_TIMEOUT_S, output_limit=MIB, helper=True)
+    result = await commands.run(
+        reference_of(engine.container(name).running_box().handle),
+        _TOP,
+        user="0",
+        timeout=_TOP_TIMEOUT_S,
+        output_limit=MIB,
+        helper=True,
     )
     if result.exit_code and not result.stdout:
         raise DockerError(500, f"cannot list the processes with the image's shell: {result.stderr}")

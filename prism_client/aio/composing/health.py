@@ -10,8 +10,9 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import commands
 from prism_client.aio.results import ExecTimeoutError, LeaseExpiredError, describe_failure
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.compose.model import HealthCheck, Service
 from prism_client.errors import ClientError
 from prism_contract.keep_alive import only_keeps_alive
@@ -80,7 +81,8 @@ async def wait_until_healthy(
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
     for attempt in itertools.count(1):
         try:
-            result = await sandbox.exec(
+            result = await commands.run(
+                reference_of(sandbox),
                 check.command or "true",
                 cwd=service.working_dir,
                 user=service.user,

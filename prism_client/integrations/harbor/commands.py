@@ -12,6 +12,8 @@ from harbor.environments.base import ExecResult, OutputCallback
 from prism_client import AsyncExec, AsyncSandbox, Usage
 from prism_client.aio.agents import run_resuming
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, collecting, never_repeat
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.harbor_scripts import find_resuming_script
 from prism_client.integrations.results import CUT_NOTE
 
@@ -51,7 +53,9 @@ async def run_command(
     async def run(resumes: bool) -> ExecResult:
         nonlocal began_s
         command = [*argv[:-1], script.text] if script and resumes else argv
-        process = await sandbox.start_exec(command, cwd=cwd, env=env, user=user, resumes=resumes)
+        process = await commands.start(
+            reference_of(sandbox), command, cwd=cwd, env=env, user=user, resumes=resumes
+        )
         if not may_repeat:
             never_repeat(process)
         began_s = began_s or time.monotonic()
@@ -59,7 +63,9 @@ async def run_command(
 
     if script is None:
         return await run(False)
-    run_helper = partial(sandbox.exec, cwd=cwd, env=env, user=user, helper=True)
+    run_helper = partial(
+        commands.run, reference_of(sandbox), cwd=cwd, env=env, user=user, helper=True
+    )
     return await run_resuming(script.agent, run, run_helper, sandbox.history)
 
 

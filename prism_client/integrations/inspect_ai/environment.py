@@ -39,6 +39,8 @@ from prism_client import (
 )
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.compose.model import Service
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.inspect_ai import files
@@ -191,7 +193,9 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         try:
             if own and not interrupted:
                 # The model reaches other services over the network, so no call notices their loss.
-                await asyncio.gather(*(it._faults.probe(it._sandbox.exec) for it in own[1:]))
+                await asyncio.gather(
+                    *(it._faults.probe(reference_of(it._sandbox)) for it in own[1:])
+                )
                 own[0]._faults.check()
         finally:
             await complete(release)
@@ -296,7 +300,8 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             raise ValueError("embedded null byte")
         try:
             with self._faults.guard():
-                return await self._sandbox.exec(
+                return await commands.run(
+                    reference_of(self._sandbox),
                     command,
                     input=input,
                     cwd=self._absolute(cwd or ""),
@@ -392,7 +397,7 @@ async def _find_working_dir(sandbox: AsyncSandbox, service: Service) -> str:
     """Return the working directory of a new sandbox."""
     if service.working_dir:
         return service.working_dir
-    result = await sandbox.exec(["/bin/sh", "-c", "pwd"], helper=True)
+    result = await commands.run(reference_of(sandbox), ["/bin/sh", "-c", "pwd"], helper=True)
     # The image of a server may have no shell.
     return "/" if result.exit_code else result.stdout.rstrip("\n")
 

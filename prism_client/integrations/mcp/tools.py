@@ -21,8 +21,10 @@ from prism_client.aio.connection import Connection, complete
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.models import SandboxInfo
+from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
+from prism_client.aio.sandbox import reference_of
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
@@ -248,7 +250,8 @@ class Tools:
         Each call is a new process: variables do not remain, but files do.
         """
         program, from_input, from_argument = _INTERPRETERS[language]
-        process = await (await self._find(sandbox)).start_exec(
+        process = await commands.start(
+            reference_of(await self._find(sandbox)),
             [program, *from_input],
             cpu_time=cpu_seconds or None,
             stdin=True,

@@ -37,7 +37,8 @@ from prism_client.aio import results
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, check_size
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.lifecycle import find_sandbox
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import ClusterFaultError
 from prism_client.integrations.faults import FaultLatch, is_in_recovery
@@ -202,7 +203,8 @@ class PrismSandboxSession(BaseSandboxSession):
         with _exec_errors(listed_argv or argv, timeout), self._faults.guard():
             environment = await self.state.manifest.environment.resolve()
             result = await _send_again_if_incomplete(
-                lambda: self.sandbox.exec(
+                lambda: commands.run(
+                    reference_of(self.sandbox),
                     argv,
                     cwd=self._cwd,
                     env=environment,
@@ -257,7 +259,8 @@ class PrismSandboxSession(BaseSandboxSession):
         """
         argv = self._prepare_exec_command(*command, shell=shell, user=None)
         with _exec_errors(argv, timeout), self._faults.guard():
-            process = await self.sandbox.start_exec(
+            process = await commands.start(
+                reference_of(self.sandbox),
                 _prefer_bash(argv, shell),
                 cwd=self._cwd,
                 env=await self.state.manifest.environment.resolve(),

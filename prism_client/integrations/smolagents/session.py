@@ -7,7 +7,10 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any, Final
 
-from prism_client import ClientError, PrismError, Sandbox
+from prism_client import ClientError, Exec, PrismError, Sandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
+from prism_client.sync.event_loop import run
 
 _PROGRAM: Final = Path(__file__).with_name("program.py")
 #: The number of this signal on Linux. Code that exceeds its timeout gets it before it is killed.
@@ -37,9 +40,14 @@ class PythonSession:
 
     def __init__(self, sandbox: Sandbox) -> None:
         command = ["python3", "-u", "-c", _PROGRAM.read_text()]
-        self._process = sandbox.start_exec(
-            command, stdin=True, on_disconnect="kill", listed_argv=["python3"]
+        start = commands.start(
+            reference_of(sandbox._async),
+            command,
+            stdin=True,
+            on_disconnect="kill",
+            listed_argv=["python3"],
         )
+        self._process = Exec(run(start))
         self._output = bytearray()
 
     def run(self, code: str, timeout: float) -> tuple[dict[str, Any], str]:

@@ -11,9 +11,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import get_snapshot, new_request
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
+from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import list_regions
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import SNAPSHOT
@@ -299,8 +300,12 @@ async def _give_to_user(
 ) -> None:
     """Let the user write to the volumes that are new. They belong to root."""
     command = 'for each do [ "$(stat -c %u%a "$each")" != 0755 ] || chown "$0:" "$each"; done'
-    await AsyncSandbox(connection, sandbox).exec(
-        ["/bin/sh", "-c", command, USER, *directories], user="root", check=True, helper=True
+    await commands.run(
+        reference_of(AsyncSandbox(connection, sandbox)),
+        ["/bin/sh", "-c", command, USER, *directories],
+        user="root",
+        check=True,
+        helper=True,
     )
 
 

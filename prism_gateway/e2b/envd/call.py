@@ -8,6 +8,7 @@ from typing import Final
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_user
 from prism_contract.numerals import is_integer
@@ -46,7 +47,7 @@ class SandboxCall:
         user = self.user.partition(":")[0]
         if user in _HOMES:
             return _HOMES[user]
-        files = AsyncFiles(self.connection, self.sandbox)
+        files = AsyncFiles(SandboxRef(self.connection, self.sandbox))
         accounts = await files.read_bytes("/etc/passwd", limit=_FILE_BYTES_MAX)
         for line in accounts.decode(errors="replace").split("\n"):
             match line.split(":"):

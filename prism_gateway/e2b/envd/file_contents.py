@@ -7,8 +7,9 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from python_multipart.multipart import parse_options_header
 
+from prism_client.aio.operations import commands
 from prism_client.aio.results import ExecTimeoutError
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import KIB
 from prism_contract.names import shorten
@@ -45,8 +46,12 @@ async def _read_file_of_kernel(call: SandboxCall, path: str) -> bytes:
     # Some of these files have no end, or wait for an event.
     command = ["head", "-c", str(_KERNEL_FILE_BYTES_MAX), "--", path]
     try:
-        result = await sandbox.exec(
-            command, user=call.user, timeout=_KERNEL_FILE_TIMEOUT_S, helper=True
+        result = await commands.run(
+            reference_of(sandbox),
+            command,
+            user=call.user,
+            timeout=_KERNEL_FILE_TIMEOUT_S,
+            helper=True,
         )
     except ExecTimeoutError as error:
         if error.origin == "cluster":

@@ -10,7 +10,8 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.numerals import is_integer
 from prism_gateway.e2b.envd.call import SandboxCall
@@ -119,4 +120,4 @@ def _owner(user: str) -> str:
 
 async def _run_as_root(call: SandboxCall, *command: str, check: bool = False) -> None:
     sandbox = AsyncSandbox(call.connection, pb.Sandbox(id=call.sandbox))
-    await sandbox.exec(command, user="root", check=check, helper=True)
+    await commands.run(reference_of(sandbox), command, user="root", check=check, helper=True)

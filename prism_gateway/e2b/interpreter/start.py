@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.failures import Deadline
 from prism_contract.errors import PrismError
@@ -61,7 +62,7 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
     """
     sandbox = await get_sandbox(connection, sandbox_id)
     has_e2b_user = read_record(sandbox.spec.labels).user == USER
-    files = AsyncFiles(connection, sandbox_id)
+    files = AsyncFiles(SandboxRef(connection, sandbox_id))
     await files.make_directory(_DIRECTORY)
     writes = (files.write(f"{_DIRECTORY}/{name}", each) for name, each in _PROGRAMS.items())
     await asyncio.gather(*writes)

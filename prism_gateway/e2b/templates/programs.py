@@ -11,8 +11,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox
+from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
@@ -130,7 +131,9 @@ class TemplateSettings:
         delay_s = _PROBE_MIN_S
 
         async def check() -> int | None:
-            return (await sandbox.exec(probe, helper=True, **exec_options)).exit_code or None
+            return (
+                await commands.run(reference_of(sandbox), probe, helper=True, **exec_options)
+            ).exit_code or None
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_READY_TIMEOUT_S):

@@ -15,6 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import READY, list_sandboxes, wait_until
@@ -114,12 +115,14 @@ async def find_records(connection: Connection, template: str) -> list[pb.Sandbox
 
 async def read_state(connection: Connection, record: pb.Sandbox) -> bytes:
     """Return the state of a build, as somebody has written it to the record."""
-    return await AsyncFiles(connection, record.id).read_bytes(_STATE, limit=_STATE_BYTES_MAX)
+    return await AsyncFiles(SandboxRef(connection, record.id)).read_bytes(
+        _STATE, limit=_STATE_BYTES_MAX
+    )
 
 
 async def write_state(connection: Connection, record: pb.Sandbox, state: bytes) -> None:
     """Replace the state of a build."""
-    await AsyncFiles(connection, record.id).write(_STATE, state)
+    await AsyncFiles(SandboxRef(connection, record.id)).write(_STATE, state)
 
 
 async def claim(connection: Connection, record: pb.Sandbox) -> None:
@@ -151,7 +154,7 @@ async def write_upload(
     Raises:
         RefusedError: It is too large.
     """
-    await AsyncFiles(connection, sandbox_id).make_directory(_FILES)
+    await AsyncFiles(SandboxRef(connection, sandbox_id)).make_directory(_FILES)
     first = pb.WriteFileRequest(sandbox=sandbox_id, path=f"{_FILES}/{files_hash}")
 
     async def limited() -> AsyncIterator[bytes]:
@@ -185,7 +188,7 @@ async def fetch_uploads(
     for record in records:
         if not missing:
             break
-        files = AsyncFiles(connection, record.id)
+        files = AsyncFiles(SandboxRef(connection, record.id))
         if not await files.exists(_FILES):
             continue
         for entry in await files.list(_FILES):

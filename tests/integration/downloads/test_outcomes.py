@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from prism_client import AsyncSandbox, SandboxRestoredError
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from tests.rigs.downloads import World, run_world
 from tests.rigs.fakes.internet import PRIVATE
 from tests.rigs.waiting import until
@@ -30,7 +32,9 @@ _EDIT = "mkdir __pycache__; touch __pycache__/a.pyc __pycache__/b.pyc main.py"
 
 async def _run_agent(sandbox: AsyncSandbox, *actions: str, resumes: bool = False) -> None:
     await sandbox.files.write("agent.py", _AGENT)
-    await sandbox.exec(["python3", "agent.py", MODEL, *actions], check=True, resumes=resumes)
+    await commands.run(
+        reference_of(sandbox), ["python3", "agent.py", MODEL, *actions], check=True, resumes=resumes
+    )
 
 
 async def _resumed(sandbox: AsyncSandbox) -> float:

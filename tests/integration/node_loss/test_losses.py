@@ -12,6 +12,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, AsyncSandbox, NotFoundError, SandboxRestoredError
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.image_names import step_name
 from tests import needs
@@ -105,7 +107,7 @@ async def _what_a_read_has_shown_stays(lab: Lab, fault: Fault) -> None:
 
 async def _what_a_helper_has_written_stays(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
-    await sandbox.exec("echo 1 > a", helper=True)
+    await commands.run(reference_of(sandbox), "echo 1 > a", helper=True)
     await fault()
     assert await sandbox.files.read("a") == "1\n"
 

@@ -14,6 +14,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncSandbox, SandboxRestoredError
 from prism_client.aio.connection import send_known_recoveries
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
 from tests import needs
@@ -46,17 +48,17 @@ async def _a_helper_is_told_but_not_a_probe(lab: Lab, fault: Fault) -> None:
     await sandbox.exec(_SERVER)
     await fault()
     with send_known_recoveries(ALL_RECOVERIES):
-        await sandbox.exec("true", helper=True)
+        await commands.run(reference_of(sandbox), "true", helper=True)
     with pytest.raises(SandboxRestoredError, match="sleep 600"):
-        await sandbox.exec("true", helper=True)
-    await sandbox.exec("true", helper=True)
+        await commands.run(reference_of(sandbox), "true", helper=True)
+    await commands.run(reference_of(sandbox), "true", helper=True)
     await fault()
 
 
 async def _a_cleanup_leaves_the_report(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     await sandbox.exec(_SERVER)
-    process = await sandbox.start_exec("sleep 700", buffered=True)
+    process = await commands.start(reference_of(sandbox), "sleep 700", buffered=True)
     await fault()
     with pytest.raises(KeyError):
         async with process:  # its end meets the loss, but must raise the error of the block
@@ -84,7 +86,7 @@ async def _a_cancelled_cleanup_leaves_the_report(lab: Lab, fault: Fault) -> None
     process = await sandbox.start_exec("cat", stdin=True)
     await fault()
     with (
-        patch.object(sandbox, "start_exec", AsyncMock(return_value=process)),
+        patch.object(commands, "start", AsyncMock(return_value=process)),
         patch.object(process, "_end_block", side_effect=asyncio.CancelledError),
         pytest.raises(asyncio.CancelledError),
     ):

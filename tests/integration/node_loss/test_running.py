@@ -17,6 +17,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
+from prism_client.aio.operations import commands
+from prism_client.aio.sandbox import reference_of
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream
 from tests import needs
@@ -216,7 +218,7 @@ async def _a_lost_command_is_not_just_absent(lab: Lab, fault: Fault) -> None:
 async def _a_killed_command_does_not_run_again(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     # As when `exec` is cancelled. The next node need not know such a command.
-    process = await sandbox.start_exec("sleep 600", buffered=True)
+    process = await commands.start(reference_of(sandbox), "sleep 600", buffered=True)
     await fault()
     with contextlib.suppress(SandboxRestoredError):  # if the old node has listed the command
         await process.kill()

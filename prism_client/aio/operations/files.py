@@ -1,0 +1,199 @@
+"""Reads and changes single files of a sandbox.
+
+`user` is the user whose permissions apply, and who owns new files.
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterable
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.aio.connection import Reconnection
+from prism_client.aio.copying import check_size
+from prism_client.aio.links import Attempts
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.options import check_text
+from prism_client.aio.streams.downloads import download
+from prism_client.aio.streams.requests import RequestStream
+from prism_client.errors import UnreachableError
+from prism_contract.errors import PrismError
+from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.repeats import with_request_id
+from prism_contract.rpc.status import RemoteError
+
+#: The reasons which say that there is nothing at a path. A missing sandbox has another one.
+_MISSING: Final = ("FILE_NOT_FOUND", "FILE_ENOTDIR")
+
+
+async def stat(
+    sandbox: SandboxRef, path: str, *, user: str = "", with_attributes: bool = False
+) -> pb.FileInfo:
+    """Return the description of a path. A symbolic link is not followed."""
+    request = pb.StatFileRequest(
+        sandbox=sandbox.id,
+        path=check_text("path", path),
+        user=user,
+        with_attributes=with_attributes,
+    )
+    return await sandbox.use(lambda stubs: stubs.sandboxes.StatFile, request)
+
+
+async def find(sandbox: SandboxRef, path: str, *, user: str = "") -> pb.FileInfo | None:
+    """Like `stat`, but return None if there is nothing at the path."""
+    try:
+        return await stat(sandbox, path, user=user)
+    except PrismError as error:
+        if error.reason not in _MISSING:
+            raise
+        return None
+
+
+async def list_directory(
+    sandbox: SandboxRef, path: str, *, user: str = "", with_attributes: bool = False
+) -> list[pb.FileInfo]:
+    """Return the entries of a directory, in order of their names."""
+    request = pb.ListFilesRequest(
+        sandbox=sandbox.id,
+        path=check_text("path", path),
+        user=user,
+        with_attributes=with_attributes,
+    )
+    return [*(await sandbox.use(lambda stubs: stubs.sandboxes.ListFiles, request)).files]
+
+
+async def make_directory(
+    sandbox: SandboxRef, path: str, *, parents: bool = True, mode: int = 0, user: str = ""
+) -> pb.FileInfo:
+    """Create a directory. With `parents`, it may exist already. A `mode` of 0 means 0755."""
+    request = pb.MakeDirectoryRequest(
+        sandbox=sandbox.id, path=check_text("path", path), parents=parents, mode=mode, user=user
+    )
+    return await sandbox.use(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+
+
+async def make_link(sandbox: SandboxRef, path: str, target: str, *, user: str = "") -> None:
+    """Create a symbolic link."""
+    request = pb.MakeLinkRequest(
+        sandbox=sandbox.id,
+        path=check_text("path", path),
+        target=check_text("target", target),
+        user=user,
+    )
+    await sandbox.use(lambda stubs: stubs.sandboxes.MakeLink, request)
+
+
+async def move(sandbox: SandboxRef, source: str, target: str, *, user: str = "") -> pb.FileInfo:
+    """Rename a file or a directory. An existing file at the target is replaced."""
+    request = pb.MoveFileRequest(
+        sandbox=sandbox.id,
+        source_path=check_text("source", source),
+        target_path=check_text("target", target),
+        user=user,
+    )
+    return await sandbox.use(lambda stubs: stubs.sandboxes.MoveFile, request)
+
+
+async def remove(
+    sandbox: SandboxRef, path: str, *, recursive: bool = False, user: str = ""
+) -> None:
+    """Delete a file, or a directory, which must be empty unless `recursive` is set."""
+    request = pb.RemoveFileRequest(
+        sandbox=sandbox.id, path=check_text("path", path), recursive=recursive, user=user
+    )
+    await sandbox.use(lambda stubs: stubs.sandboxes.RemoveFile, request)
+
+
+async def read(sandbox: SandboxRef, path: str, limit: int | None) -> bytes:
+    """Return the contents of a file that has at most `limit` bytes. A broken read begins anew."""
+    connection = sandbox.connection
+    request = pb.ReadFileRequest(sandbox=sandbox.id, path=check_text("path", path))
+    reconnection = Reconnection(connection, on_sandbox=True)
+    with sandbox.checking_recoveries():
+        while True:
+            parts: list[bytes] = []
+            size = 0
+            try:
+                async for response in connection.stream(
+                    lambda stubs: stubs.sandboxes.ReadFile,
+                    request,
+                    idle_timeout_s=connection.sandbox_timeout_s,
+                    attempts=reconnection.attempts,
+                ):
+                    parts.append(response.data)
+                    size += len(response.data)
+                    check_size(request.path, size, limit)
+                return b"".join(parts)
+            except PrismError as error:
+                await reconnection.wait(error)
+
+
+def read_stream(
+    sandbox: SandboxRef, path: str, *, user: str = "", offset: int = 0
+) -> AsyncGenerator[pb.ReadFileResponse, None]:
+    """Yield the contents of a file from an offset on, for a caller that passes each part on."""
+    connection = sandbox.connection
+    request = pb.ReadFileRequest(
+        sandbox=sandbox.id, path=check_text("path", path), user=user, offset=offset
+    )
+    timeout_s = connection.sandbox_timeout_s
+    return download(connection, lambda stubs: stubs.sandboxes.ReadFile, request, timeout_s)
+
+
+async def write(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
+    """Write a file whose directory exists. An interrupted write changes nothing, and is retried."""
+    first = pb.WriteFileRequest(
+        path=check_text("path", path), mode=mode, data=data[:CHUNK_BYTES_MAX]
+    )
+    first = with_request_id(first)
+    reconnection = Reconnection(sandbox.connection, on_sandbox=True)
+    with sandbox.checking_recoveries():
+        while True:
+            try:
+                stream = await open_write(sandbox, first, reconnection.attempts)
+                try:
+                    await _send(stream, data, CHUNK_BYTES_MAX)
+                    await _finish(sandbox, stream)
+                    return
+                finally:
+                    stream.cancel()
+            except (RemoteError, UnreachableError) as error:
+                await reconnection.wait(error)
+
+
+async def write_stream(
+    sandbox: SandboxRef, first: pb.WriteFileRequest, chunks: AsyncIterable[bytes]
+) -> pb.FileInfo:
+    """Write a file from a stream, without a retry. `first` has its path and settings."""
+    stream = await open_write(sandbox, first)
+    try:
+        async for chunk in chunks:
+            if not await _send(stream, chunk):
+                break
+        return await _finish(sandbox, stream)
+    finally:
+        stream.cancel()
+
+
+async def open_write(
+    sandbox: SandboxRef, first: pb.WriteFileRequest, attempts: Attempts | None = None
+) -> RequestStream:
+    """Begin a call that writes a file. The file appears when the call is finished."""
+    first.sandbox = sandbox.id
+    with sandbox.checking_recoveries():
+        return await RequestStream.open(
+            sandbox.connection, lambda stubs: stubs.sandboxes.WriteFile, first, attempts
+        )
+
+
+async def _send(stream: RequestStream, data: bytes, offset: int = 0) -> bool:
+    """Send data from an offset on, and return whether the call still takes more."""
+    for begin in range(offset, len(data), CHUNK_BYTES_MAX):
+        if not await stream.write(pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])):
+            return False
+    return True
+
+
+async def _finish(sandbox: SandboxRef, stream: RequestStream) -> pb.FileInfo:
+    written: pb.FileInfo = await stream.finish()
+    sandbox.connection.note_durable_step(sandbox.id, written.durable_step)
+    return written

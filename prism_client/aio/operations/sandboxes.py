@@ -1,0 +1,106 @@
+"""Reads and changes the record of one sandbox: its settings and its state."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.aio.connection import Connection
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.options import to_duration
+from prism_client.aio.watching import PAUSED, READY, SAVED, wait_limit_s, wait_until
+
+
+async def get(
+    sandbox: SandboxRef,
+    *,
+    with_usage: bool = False,
+    with_history: bool = False,
+    with_explanation: bool = False,
+    timeout_s: float | None = None,
+) -> pb.Sandbox:
+    """Return the current record of a sandbox. The cluster also accepts a prefix of a name or id."""
+    request = pb.GetSandboxRequest(
+        sandbox=sandbox.id,
+        with_usage=with_usage,
+        with_history=with_history,
+        with_explanation=with_explanation,
+    )
+    return await sandbox.call(lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s)
+
+
+async def update(sandbox: SandboxRef, changes: pb.UpdateSandboxRequest) -> pb.Sandbox:
+    """Change the settings that are set in `changes`, and return the new record."""
+    changes.sandbox = sandbox.id
+    return await sandbox.call(lambda stubs: stubs.sandboxes.UpdateSandbox, changes)
+
+
+async def list_connections(
+    sandbox: SandboxRef, *, only_refused: bool = False
+) -> pb.ListConnectionsResponse:
+    """Return the allowed and refused connections of a sandbox."""
+    request = pb.ListConnectionsRequest(sandbox=sandbox.id, only_refused=only_refused)
+    return await sandbox.call(lambda stubs: stubs.sandboxes.ListConnections, request)
+
+
+async def delete(
+    sandbox: SandboxRef, *, force: bool = True, wait: bool = False, timeout_s: float | None = None
+) -> pb.Sandbox:
+    """Delete a sandbox. With `wait`, return only after its node has removed it."""
+    request = pb.DeleteSandboxRequest(sandbox=sandbox.id, force=force, wait=wait)
+    return await sandbox.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Transition:
+    """A change of state that the cluster has accepted, and that the node may still work on.
+
+    Attributes:
+        connection: The connection to the sandbox's region.
+        record: The sandbox when the cluster accepted the change.
+        wanted: The state at the end of the change.
+        starting_from: Final states that are expected at first, and do not end the wait.
+        extra_time_s: Added to the limit of the wait.
+    """
+
+    connection: Connection
+    record: pb.Sandbox
+    wanted: int
+    starting_from: Collection[int] = ()
+    extra_time_s: float = 0.0
+
+    async def wait(self, on_change: Callable[[pb.Sandbox], None] = lambda _: None) -> pb.Sandbox:
+        """Return the sandbox when it has the wanted state."""
+        limit_s = wait_limit_s(self.connection, self.record) + self.extra_time_s
+        return await wait_until(
+            self.connection, self.record, self.wanted, self.starting_from, on_change, limit_s
+        )
+
+
+async def pause(sandbox: SandboxRef, *, to_disk: bool = False) -> Transition:
+    """Begin to freeze all processes, or to checkpoint them to disk."""
+    request = pb.PauseSandboxRequest(sandbox=sandbox.id, to_disk=to_disk)
+    record = await sandbox.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
+    return Transition(sandbox.connection, record, SAVED if to_disk else PAUSED)
+
+
+async def resume(sandbox: SandboxRef) -> Transition:
+    """Begin to continue the processes of a paused sandbox."""
+    request = pb.ResumeSandboxRequest(sandbox=sandbox.id)
+    record = await sandbox.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
+    return Transition(sandbox.connection, record, READY)
+
+
+async def stop(sandbox: SandboxRef, *, grace_period_s: float | None = None) -> Transition:
+    """Begin to end all processes. The files stay."""
+    request = pb.StopSandboxRequest(sandbox=sandbox.id, grace_period=to_duration(grace_period_s))
+    record = await sandbox.call(lambda stubs: stubs.sandboxes.StopSandbox, request)
+    stopped = pb.SANDBOX_STATE_STOPPED
+    return Transition(sandbox.connection, record, stopped, extra_time_s=grace_period_s or 0.0)
+
+
+async def start(sandbox: SandboxRef) -> Transition:
+    """Begin to start a stopped sandbox again."""
+    request = pb.StartSandboxRequest(sandbox=sandbox.id)
+    record = await sandbox.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
+    return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
