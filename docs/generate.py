@@ -1,6 +1,7 @@
 """Writes docs/cli.md and docs/configuration.md from the commands themselves: `make docs`.
 
-It also writes the table in docs/sandboxes/runtimes.md, from what the runtimes declare.
+It also writes the table in docs/sandboxes/runtimes.md, from what the runtimes declare, and the
+table in docs/reasons.md.
 
 `tests/unit/test_docs.py` fails when a page no longer matches its commands.
 """
@@ -16,6 +17,7 @@ import click
 from prism_agent.main import command as agent_command
 from prism_agent.runtime.registry import RUNTIMES, VARIANTS, names_with_programs
 from prism_cli.app import app
+from prism_contract.reasons import REASONS
 from prism_control.main import command as control_command
 from prism_daemon_base.capabilities import FEATURES
 from prism_daemon_base.settings import ENV_PREFIX
@@ -24,6 +26,7 @@ from prism_gateway.main import command as gateway_command
 DOCS: Final = Path(__file__).parent
 _NOTE: Final = "<!-- Written by `make docs` from the commands. Do not edit by hand. -->"
 _TABLE_NOTE: Final = "<!-- `make docs` writes this table from what the runtimes declare. -->\n\n"
+_REASONS_NOTE: Final = "<!-- `make docs` writes this table from prism_contract/reasons.py. -->\n\n"
 _CLI_INTRO: Final = """\
 # CLI reference
 
@@ -228,6 +231,18 @@ def runtimes_page() -> str:
     return f"{before}{note}{table}\n{after}"
 
 
+def reasons_page() -> str:
+    """Return docs/reasons.md with a current table of the reasons."""
+    lines = ["| reason | origin | status | retry |", "|---|---|---|---|"]
+    for reason, row in sorted(REASONS.items()):
+        others = sorted(each.removeprefix("or_") for each in row.traits if each.startswith("or_"))
+        origin = row.origin + (f" (or {', or '.join(others)})" if others else "")
+        status = f"`{row.status}`" if row.status else ""
+        lines.append(f"| `{reason}` | {origin} | {status} | {row.retry or ''} |")
+    page = (DOCS / "reasons.md").read_text(encoding="utf-8")
+    return page.partition(_REASONS_NOTE)[0] + _REASONS_NOTE + "\n".join(lines) + "\n"
+
+
 def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
@@ -235,4 +250,5 @@ def _cell(text: str) -> str:
 if __name__ == "__main__":
     (DOCS / "cli.md").write_text(cli_page(), encoding="utf-8")
     (DOCS / "configuration.md").write_text(configuration_page(), encoding="utf-8")
+    (DOCS / "reasons.md").write_text(reasons_page(), encoding="utf-8")
     (DOCS / "sandboxes/runtimes.md").write_text(runtimes_page(), encoding="utf-8")

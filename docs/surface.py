@@ -20,7 +20,7 @@ from prism_agent.main import command as agent_command
 from prism_cli.app import app
 from prism_cli.global_options import GLOBAL_OPTIONS
 from prism_contract.errors import PrismError
-from prism_contract.origins import CLUSTER_FAULTS, REASONS, origin_of
+from prism_contract.reasons import REASONS, origin_of
 from prism_control.main import command as control_command
 from prism_daemon_base.settings import ENV_PREFIX
 from prism_gateway.main import command as gateway_command
@@ -117,9 +117,9 @@ def _routes() -> Iterator[str]:
 
 
 def _strings(*packages: str) -> set[str]:
-    """Return the strings of capital letters in the code of packages, except for origins.py."""
+    """Return the strings of capital letters in the code of packages, except for reasons.py."""
     files = (file for each in packages for file in DOCS.parent.glob(f"{each}/**/*.py"))
-    texts = (each.read_text(encoding="utf-8") for each in files if each.name != "origins.py")
+    texts = (each.read_text(encoding="utf-8") for each in files if each.name != "reasons.py")
     return {found for text in texts for found in re.findall(r'"([A-Z_]+)"', text)}
 
 
@@ -136,13 +136,12 @@ def _helm_values(prefix: str, values: dict[str, Any]) -> Iterator[str]:
 
 def _reasons() -> Iterator[str]:
     """Yield the reasons in the table of docs/sdk.md, with what they tell a caller."""
-    known = CLUSTER_FAULTS.union(*(text.split() for text in REASONS.values()))
     used = _strings("prism_*")
     page = (DOCS / "sdk.md").read_text(encoding="utf-8")
     section = page.partition("### Reasons for programs")[2].partition("\n#")[0]
     for reason in re.findall(r"^\| `([A-Z_]+)` \|", section, re.M):
-        if reason not in known:
-            raise ValueError(f"docs/sdk.md names {reason}, but origins.py does not")
+        if reason not in REASONS:
+            raise ValueError(f"docs/sdk.md names {reason}, but reasons.py does not")
         if reason not in used:
             raise ValueError(f"docs/sdk.md names {reason}, but no code uses it")
         retry = PrismError("", reason=reason).retry

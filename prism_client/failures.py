@@ -9,6 +9,7 @@ from google.rpc import error_details_pb2, status_pb2
 from prism_contract import errors, limits
 from prism_contract.addresses import is_local
 from prism_contract.errors import PrismError
+from prism_contract.reasons import REASONS, REPEAT, has_trait
 from prism_contract.rpc.status import DOMAIN, RemoteError, from_rpc_error, to_status
 
 # Reasons that the client assigns to gRPC's own errors, which carry no Prism reason.
@@ -24,18 +25,6 @@ _NOT_GRPC: Final = ("http1.x server", "http2 header with status", "Failed parsin
 _HANDSHAKE_FAILED: Final = ("Ssl handshake failed", "is not in peer certificate")
 _CONNECT_FAILED: Final = "failed to connect"
 
-#: UNAVAILABLE with one of these reasons is final: the sandbox has ended, and a retry cannot help.
-SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
-#: The leader has not started the requested membership change, usually because another one is in
-#: progress.
-MEMBERS_NOT_READY: Final = "NOT_READY"
-#: After one of these errors the server may have executed the request: the response is lost.
-OUTCOME_UNKNOWN_REASONS: Final = frozenset(
-    {
-        "UNAVAILABLE", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL",
-        "REGION_UNREACHABLE",
-    }
-)  # fmt: skip
 #: These statuses of a retry do not tell whether an earlier attempt was executed.
 _INCONCLUSIVE_STATUSES: Final = frozenset(
     {
@@ -104,11 +93,6 @@ def _remote(kind: type[PrismError]) -> type[RemoteError]:
     return error_class
 
 
-#: The project creates more sandboxes per second than its quota allows.
-_CREATE_RATE_EXCEEDED: Final = "CREATE_RATE_EXCEEDED"
-#: If the leader's disk is full, another control node soon becomes the leader. A node reports its
-#: own full disk with the same reason, but without a retry delay.
-_LEADER_DISK_FULL: Final = errors.DiskFullError.reason
 _KINDS: Final = [
     kind
     for kind in vars(errors).values()
@@ -116,9 +100,9 @@ _KINDS: Final = [
 ]
 _CLASS_OF_REASON: Final = {kind.reason: _remote(kind) for kind in _KINDS}
 _CLASS_OF_REASON.update(
-    dict.fromkeys(SANDBOX_ENDED_REASONS, _CLASS_OF_REASON[errors.SandboxGoneError.reason])
+    {each: _CLASS_OF_REASON["SANDBOX_GONE"] for each in REASONS if has_trait(each, "ended")}
 )
-_CLASS_OF_REASON[_CREATE_RATE_EXCEEDED] = _CLASS_OF_REASON[errors.QuotaExceededError.reason]
+_CLASS_OF_REASON["CREATE_RATE_EXCEEDED"] = _CLASS_OF_REASON[errors.QuotaExceededError.reason]
 #: The classes for errors whose reason has no class of its own, such as FILE_NOT_FOUND.
 _CLASS_OF_STATUS: Final = {
     grpc.StatusCode.INVALID_ARGUMENT: _CLASS_OF_REASON["INVALID_ARGUMENT"],
@@ -205,7 +189,7 @@ def node_unreachable(message: str) -> RemoteError:
 
 def from_node(error: RemoteError, node_name: str) -> RemoteError:
     """Return the error of a direct call as a control node would have passed it on."""
-    if error.reason not in ("UNAVAILABLE", NOT_CONNECTED, NOT_TRUSTED, NOT_AN_API):
+    if not has_trait(error.reason, "no_connection"):
         return error
     return node_unreachable(
         f"prism-agent on node {node_name} does not answer: the connection failed"
@@ -223,22 +207,6 @@ def needs_cause(error: RemoteError, method: str) -> bool:
 
 # ── Retries ──────────────────────────────────────────────────────────────────────────────────────
 
-#: Errors with these reasons are temporary only if they say when to retry.
-_RETRIED_ON_REQUEST: Final = frozenset(
-    {
-        _CREATE_RATE_EXCEEDED,
-        _LEADER_DISK_FULL,
-        MEMBERS_NOT_READY,
-        errors.OverloadedError.reason,
-        errors.TooManyCallsError.reason,
-        errors.RegistryUnreachableError.reason,
-        errors.IdentityProviderError.reason,
-        "REGISTRY_BUSY",
-        "HISTORY_UNREACHABLE",
-        "OBJECT_STORE_FAILED",
-    }
-)
-
 
 def had_no_effect(error: BaseException) -> bool:
     """Return whether the server certainly did nothing, in any attempt with this request id."""
@@ -249,7 +217,7 @@ def may_have_had_effect(error: PrismError) -> bool:
     """Return whether the server may have executed the request although the call failed."""
     attempts = (error, error.__cause__)
     return not had_no_effect(error) and any(
-        isinstance(attempt, RemoteError) and attempt.reason in OUTCOME_UNKNOWN_REASONS
+        isinstance(attempt, RemoteError) and has_trait(attempt.reason, "may_have_run")
         for attempt in attempts
     )
 
@@ -257,7 +225,7 @@ def may_have_had_effect(error: PrismError) -> bool:
 def is_recovering(error: PrismError) -> bool:
     """Return whether a control node has stopped waiting for a sandbox that still comes back."""
     is_late = error.reason == errors.DeadlineError.reason
-    return is_late and bool(error.cause) and error.retry == errors.REPEAT
+    return is_late and bool(error.cause) and error.retry == REPEAT
 
 
 def retry_delay_s(error: PrismError, backoff: Backoff) -> float | None:
@@ -266,11 +234,11 @@ def retry_delay_s(error: PrismError, backoff: Backoff) -> float | None:
     This is the one rule for all calls and streams (docs/adr/0248).
     """
     if not isinstance(error, RemoteError):
-        is_temporary = error.retry == errors.REPEAT
-    elif error.reason in _RETRIED_ON_REQUEST:
+        is_temporary = error.retry == REPEAT
+    elif has_trait(error.reason, "retry_if_told"):
         is_temporary = error.retry_after_s is not None
     elif error.status_code is grpc.StatusCode.UNAVAILABLE:
-        is_temporary = error.reason not in (*SANDBOX_ENDED_REASONS, NOT_AN_API)
+        is_temporary = not has_trait(error.reason, "never_retried")
     else:
         # A server that shuts down cancels its calls. The client's own cancellations never get here.
         is_temporary = error.reason == "CANCELLED" or is_recovering(error)

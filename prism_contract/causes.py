@@ -7,8 +7,8 @@ explanation.
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from prism_contract.errors import RECREATE, REPEAT, PrismError
-from prism_contract.origins import CLUSTER_FAULTS
+from prism_contract.errors import PrismError
+from prism_contract.reasons import CLUSTER_FAULTS, RECREATE, REPEAT, has_trait
 
 Error = TypeVar("Error", bound=PrismError)
 
@@ -22,19 +22,12 @@ HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
 BASE_UNAVAILABLE: Final = "base_unavailable"
 #: The reason of a command that has failed after it was held up, because its node had no lease.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
-#: The reasons for which a node ends the programs of a restorable sandbox without recording their
-#: last changes. The sandbox then goes on from its history.
-CUT_OFF: Final = frozenset(
-    {LEASE_EXPIRED, "NODE_REBOOTED", "PROCESS_LOST", "NODE_DRAINED", HISTORY_UNREACHABLE}
-)
 #: The reason of a command that has used more than its `cpu_time`.
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
 #: The reason of a command that has reached its timeout because it had to wait for a CPU.
 NODE_OVERLOADED: Final = "NODE_OVERLOADED"
 #: The `wait_reason` of a sandbox that starts when other sandboxes have ended.
 CLUSTER_FULL: Final = "CLUSTER_FULL"
-#: The reasons of a command that was killed at its timeout.
-TIMEOUT_REASONS: Final = ("TIMEOUT", NODE_OVERLOADED)
 #: The reason for a failed sandbox or call if the node received files that do not match the image's
 #: digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
@@ -47,11 +40,7 @@ ALL_RECOVERIES: Final = 999_999_999
 KEEP_REPORT: Final = 999_999_998
 #: Metadata key of a retry: the milliseconds since the first attempt of its call (docs/adr/0251).
 RETRY_AGE: Final = "prism-retry-age-ms"
-#: A STOPPING sandbox with one of these reasons starts again by itself, unless it `stays_stopped`.
-_RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
-#: Reasons that report a problem of a sandbox, but do not explain why it stopped running.
-_NOT_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
 #: The `retry_after_s` of an error for which repeating the call can help.
 _REPEAT_AFTER_S: Final = 1.0
 
@@ -75,7 +64,7 @@ class Condition:
     @property
     def cause(self) -> str:
         """The stable code of the cause; empty if the sandbox has simply not started yet."""
-        if self.reason and self.reason not in _NOT_CAUSES:
+        if self.reason and not has_trait(self.reason, "not_a_cause"):
             return self.reason
         return "" if self.state in _STARTING or self.state == "READY" else REQUESTED
 
@@ -85,7 +74,7 @@ class Condition:
         if self.reason == "NO_SUITABLE_NODE":
             return None
         is_stopping = self.state == "STOPPING" and not self.stays_stopped
-        restarts = is_stopping and self.reason in _RESTARTING
+        restarts = is_stopping and has_trait(self.reason, "restarts")
         if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
         return RECREATE if self.reason in CLUSTER_FAULTS else None

@@ -1,23 +1,9 @@
-"""Errors that Prism reports to its users. `rpc/status.py` maps each class to a gRPC status."""
+"""Errors that Prism reports to its users. `reasons.py` has the table of their reasons."""
 
 import sys
-from typing import Any, Final, cast
+from typing import Any, cast
 
-from prism_contract.origins import REASONS, Origin, origin_of
-
-#: Values of `PrismError.retry`.
-REPEAT: Final = "repeat"
-RECREATE: Final = "recreate"
-#: Reasons of transient errors: a retry can succeed, although the error gives no retry delay.
-_TEMPORARY: Final = frozenset(
-    {
-        "UNAVAILABLE", "UNREACHABLE", "NOT_CONNECTED", "CONNECTION_LOST", "STALLED", "CANCELLED",
-        "DEADLINE_EXCEEDED", "START_TIMEOUT", "WAIT_TIMEOUT", "NOT_LEADER", "NO_LEADER", "STOPPING",
-        "OUTCOME_UNKNOWN", "NODE_UNREACHABLE", "REGION_UNREACHABLE", "REGISTRY_UNREACHABLE",
-        "IDENTITY_PROVIDER_FAILED", "INPUT_INCOMPLETE", "QUEUE_FULL", "TOO_MANY_CALLS",
-        "SANDBOX_SAVED", "STEP_PENDING", "LIST_INCOMPLETE",
-    }
-)  # fmt: skip
+from prism_contract.reasons import RECREATE, REPEAT, Origin, origin_of, row_of
 
 
 def _restore(kind: type[Exception], arguments: tuple[object, ...]) -> Exception:
@@ -74,15 +60,13 @@ class PrismError(Exception):
         """Whether to "repeat" the call or to "recreate" the sandbox; None if neither helps."""
         if (retry := self.metadata.get("retry")) is not None:
             return retry if retry in (REPEAT, RECREATE) else None
-        return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
+        is_temporary = self.retry_after_s is not None or row_of(self.reason).retry == REPEAT
+        return REPEAT if is_temporary else None
 
     @property
     def origin(self) -> Origin:
         """Whether the programs of a "sandbox", the "caller" or the "cluster" caused the error."""
-        if cause := self.metadata.get("cause"):
-            return origin_of(cause)
-        stated = (each for each in REASONS if each == self.metadata.get("origin"))
-        return next(stated, origin_of(self.reason))
+        return origin_of(self.reason, self.metadata)
 
     def __str__(self) -> str:
         # Do not use `args`, because clients replace `message` after the error was created.

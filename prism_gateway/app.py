@@ -44,6 +44,7 @@ from prism_gateway.responses import (
     send_response,
 )
 from prism_gateway.rest.access import check_host
+from prism_gateway.rest.errors import send_api_error
 from prism_gateway.rest.service import RestApi
 from prism_gateway.sandbox_fusion.service import PATHS, RunCodeService
 
@@ -170,7 +171,7 @@ class GatewayApp:
             elif name == "port" and is_page(scope):
                 await send_port_problem(watched_send, error)
             else:
-                await _answer_error(watched_send, error)
+                await _answer_error(watched_send, name, error)
         except asyncio.CancelledError:
             stopping = RefusedError(503, "the gateway is shutting down; connect again")
             await _end_stream(send, name, first, stopping)
@@ -181,7 +182,7 @@ class GatewayApp:
             if status:
                 await _end_stream(send, name, first, RefusedError(500, text))
             else:
-                await _answer_error(watched_send, RefusedError(500, text))
+                await _answer_error(watched_send, name, RefusedError(500, text))
         finally:
             if span is not None:
                 span.end("OK" if 0 < status < 500 else str(status))
@@ -298,9 +299,9 @@ async def _refuse_unknown(scope: Scope, receive: Receive, send: Send) -> None:
     raise RefusedError(404, f"{scope['path']}: there is nothing here")
 
 
-async def _answer_error(send: Send, error: PrismError) -> None:
+async def _answer_error(send: Send, service: str, error: PrismError) -> None:
     with suppress(DisconnectedError):
-        await send_error(send, error)
+        await (send_api_error if service == "rest" else send_error)(send, error)
 
 
 async def _end_stream(send: Send, service: str, first: Message, error: PrismError) -> None:

@@ -6,11 +6,9 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, MutableMapping
 from typing import Any, Final
 
-import grpc
-
 from prism_contract.errors import PrismError
 from prism_contract.limits import KIB, MIB
-from prism_contract.rpc.status import RemoteError, code_of
+from prism_contract.rpc.status import code_of
 from prism_daemon_base import loop_turns
 from prism_gateway.request_buffers import RequestBufferCounter, awaited_bodies
 
@@ -49,12 +47,10 @@ STATUS_OF_CODE: Final = {
 }
 #: The HTTP statuses for E2B's REST API, whose clients expect a conflict if the state is wrong.
 _STATUS: Final = {**STATUS_OF_CODE, "FAILED_PRECONDITION": 409, "CANCELLED": 500}
-#: Errors of waits for a new sandbox. The gateway finds them itself, so they have no gRPC status.
-_STATUS_OF_WAIT: Final = {"NO_SUITABLE_NODE": 409, "WAIT_TIMEOUT": 504}
 
 
 class RefusedError(PrismError):
-    """The gateway itself refuses a request.
+    """The gateway itself refuses a request, or cannot serve it.
 
     Args:
         status: HTTP status of the response.
@@ -64,7 +60,9 @@ class RefusedError(PrismError):
     reason = "REFUSED"
 
     def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
+        # 501 refuses a request that no gateway supports.
+        has_failed = status >= 500 and status != 501
+        super().__init__(message, reason="GATEWAY_FAILED" if has_failed else "")
         self.status = status
 
 
@@ -78,16 +76,11 @@ def check_method(scope: Scope, *allowed: str) -> None:
         raise RefusedError(405, f"{method} is not possible here; use {' or '.join(allowed)}")
 
 
-def grpc_code(error: PrismError) -> grpc.StatusCode:
-    """Return the gRPC status of an error, also if another process has reported it."""
-    return error.status_code if isinstance(error, RemoteError) else code_of(error)
-
-
 def http_status(error: PrismError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, RefusedError):
         return error.status
-    return _STATUS_OF_WAIT.get(error.reason) or _STATUS.get(grpc_code(error).name, 500)
+    return _STATUS.get(code_of(error).name, 500)
 
 
 def describe(error: PrismError, status: int) -> dict[str, object]:

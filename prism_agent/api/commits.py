@@ -27,7 +27,7 @@ from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.names import HOST_IMAGE, shorten
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 from prism_daemon_base.capabilities import Capability
 
 #: Programs cannot open longer paths, so Docker could not unpack such an image.

@@ -28,6 +28,7 @@ from prism_contract import direct
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
+from prism_contract.reasons import reason_of_errno
 from prism_daemon_base import caller
 
 logger = logging.getLogger(__name__)
@@ -178,7 +179,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise SnapshotDiskFullError(f"the node cannot store the changes: {text}") from None
             shown = b"/" + error.filename if isinstance(error.filename, bytes) else path
-            reason = "FILE_" + errno.errorcode.get(error.errno or 0, "ERROR")
+            reason = reason_of_errno(error.errno)
             raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
 
 

@@ -10,9 +10,9 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.leases import Leases
-from prism_contract.causes import CUT_OFF
 from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.errors import SandboxGoneError
+from prism_contract.reasons import has_trait
 from prism_daemon_base.notifier import Notifier
 
 _ENDED: Final = frozenset({Phase.STOPPED, Phase.FAILED})
@@ -110,5 +110,5 @@ class Fence:
             return False
         if sandbox.must_be_deleted or sandbox.phase in _DELETED:
             return False
-        is_given_up = sandbox.wanted.departure is not None or sandbox.reason in CUT_OFF
+        is_given_up = sandbox.wanted.departure is not None or has_trait(sandbox.reason, "cut_off")
         return not (is_given_up and sandbox.phase in _ENDED)

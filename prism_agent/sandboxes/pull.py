@@ -20,9 +20,10 @@ from prism_agent.errors import StartError
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import DATA_UNAVAILABLE
-from prism_contract.errors import REPEAT, PrismError, StepPendingError
+from prism_contract.errors import PrismError, StepPendingError
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import HOST_IMAGE
+from prism_contract.reasons import REPEAT
 from prism_daemon_base import tracing
 from prism_daemon_base.objects import known_as
 

@@ -24,14 +24,9 @@ from prism_agent.sandboxes.history.programs import find_sessions
 from prism_agent.sandboxes.history.texts import read_output
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import NODE_OVERLOADED, explain_unavailable_data
-from prism_contract.errors import (
-    RECREATE,
-    NotFoundError,
-    PrismError,
-    SandboxGoneError,
-    WrongStateError,
-)
+from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, WrongStateError
 from prism_contract.names import generate_id
+from prism_contract.reasons import RECREATE
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.hedging import check_hedged
 

@@ -25,7 +25,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.writable_mounts import all_mounts
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner
-from prism_contract.origins import CLUSTER_FAULTS
+from prism_contract.reasons import CLUSTER_FAULTS
 from prism_daemon_base.objects import is_object
 
 

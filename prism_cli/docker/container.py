@@ -31,9 +31,15 @@ from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
-from prism_contract.errors import InvalidArgumentError, PrismError, SandboxRestoredError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    PrismError,
+    SandboxGoneError,
+    SandboxRestoredError,
+)
 from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import MIB
+from prism_contract.reasons import has_trait
 
 _Result = TypeVar("_Result")
 
@@ -54,10 +60,6 @@ _KILL_AGAIN_S: Final = 1.0
 _SIGNAL_AGAIN_S: Final = 0.1
 #: The attempts end after this time. A command starts again within seconds after its recovery.
 _SIGNAL_TIMEOUT_S: Final = 30.0
-#: The errors of a signal for a command that does not run. The command's stream says why.
-_NOTHING_TO_KILL: Final = frozenset(
-    {"EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "SANDBOX_RESTORED"}
-)
 #: The message for a container whose command runs a second time after a recovery.
 _MOVED: Final = "Prism has moved the container to another node, and has started its command again"
 #: Maximum number of execs per container that can still be inspected.
@@ -622,7 +624,9 @@ class Container:
         try:
             await self.box.call("KillExec", request)
         except PrismError as error:
-            if error.reason not in _NOTHING_TO_KILL:
+            # The stream of the command says why it does not run.
+            is_lost = isinstance(error, SandboxGoneError | SandboxRestoredError)
+            if not is_lost and not has_trait(error.reason, "not_running"):
                 raise
             return error
         return None

@@ -26,6 +26,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import current
 from prism_contract.errors import PrismError
 from prism_contract.limits import DISCONNECT_GRACE_S
+from prism_contract.reasons import has_trait
 
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
 #: The most that one read takes from standard input.
@@ -361,7 +362,7 @@ def run_attached(
     status = exit_code_of(ended)
     program = argv[0] if argv else "the command"
     # If a command cannot start, its output says why.
-    if ended.reason not in ("", "NOT_FOUND", "NOT_EXECUTABLE"):
+    if ended.reason and not has_trait(ended.reason, "not_started"):
         print_message(f"{program}: {EXPLANATIONS.get(ended.reason, ended.reason)}")
     elif ended.usage.oom_kills:
         print_message(f"{program}: a process was {EXPLANATIONS['OUT_OF_MEMORY']}")

@@ -20,10 +20,10 @@ from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.reasons import has_trait
 
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
-_DENIED: Final = frozenset({"FILE_EACCES", "FILE_EPERM", "FILE_EROFS", "PERMISSION_DENIED"})
 #: `~` or `~USER`. Shells give other names after `~` another meaning.
 _HOME: Final = re.compile(r"~([A-Za-z_][A-Za-z0-9_.-]*)?")
 #: With this request, scp asks for the path of `~USER/file`.
@@ -113,7 +113,7 @@ def as_sftp_errors() -> Iterator[None]:
         raise asyncssh.SFTPNoSuchFile(error.message) from None
     except PrismError as error:
         message = format_error(error)
-        if error.reason in _DENIED:
+        if has_trait(error.reason, "denied"):
             raise asyncssh.SFTPPermissionDenied(message) from None
         raise asyncssh.SFTPFailure(message) from None
 

@@ -25,6 +25,7 @@ from prism_client.shells import bash_or_sh
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
 from prism_contract.numerals import parse_integer
+from prism_contract.reasons import has_trait
 
 #: As with sshd, a shell runs the command, with USER, LOGNAME and SHELL set. It is not a login
 #: shell, because /etc/profile of many images replaces the PATH that the image sets.
@@ -239,7 +240,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         except PrismError as error:
             self._print_error(format_error(error))
             return _FAILED
-        if result.reason not in ("", "NOT_FOUND", "NOT_EXECUTABLE"):
+        if result.reason and not has_trait(result.reason, "not_started"):
             self._print_error(EXPLANATIONS.get(result.reason, result.reason))
         return result.exit_code
 

@@ -16,7 +16,6 @@ from prism_client.aio.watching import READY, report_refusals, starts_now, wait_f
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
 from prism_client.failures import (
-    SANDBOX_ENDED_REASONS,
     Backoff,
     Deadline,
     error_of,
@@ -24,6 +23,7 @@ from prism_client.failures import (
 )
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
+from prism_contract.reasons import has_trait
 from prism_contract.rpc.status import RemoteError
 
 Request = TypeVar("Request", pb.CreateSandboxRequest, pb.DeleteSandboxRequest)
@@ -301,8 +301,7 @@ def split_into_chunks(sizes: Sequence[int], chunk_items: int) -> Iterator[list[i
 
 def _can_retry(error: PrismError) -> bool:
     status = getattr(error, "status", None)
-    full = ("DISK_FULL", "SNAPSHOT_DISK_FULL", "QUOTA_EXCEEDED")
-    if status is None or error.reason in (*SANDBOX_ENDED_REASONS, *full):
+    if status is None or has_trait(error.reason, "ended") or has_trait(error.reason, "full"):
         return False
     return status.code in _BUSY
 

@@ -30,8 +30,6 @@ from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import (
     NOT_CONNECTED,
-    NOT_TRUSTED,
-    OUTCOME_UNKNOWN_REASONS,
     Backoff,
     Deadline,
     explain,
@@ -51,11 +49,11 @@ from prism_contract.direct import METHODS, NO_GRANT
 from prism_contract.errors import (
     DiskFullError,
     PrismError,
-    RegionUnreachableError,
     SandboxSavedError,
     StepPendingError,
 )
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.reasons import has_trait
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.channels import extra_metadata
@@ -81,8 +79,6 @@ _REGIONS_MAX: Final = 128
 _RECOVERIES_MAX: Final = 100_000
 #: How long a control node that has failed gets no calls to pass on to nodes.
 _RELAY_PAUSE_S: Final = 30.0
-#: A wrong certificate, and a region that is known to be down. Only streams wait for them.
-_FAIL_FAST_REASONS: Final = (NOT_TRUSTED, RegionUnreachableError.reason)
 #: This includes CANCELLED, because a server that shuts down cancels its calls.
 _LINK_FAILED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 _SOURCES: Final[dict[AddressSource, str]] = {
@@ -296,10 +292,10 @@ class Connection:
                 left_s = min(left_s, connect_deadline.left_s)
             else:
                 connect_deadline = Deadline(self._connect_timeout_s + (delay_s or 0))
-            fails_fast = error.reason in _FAIL_FAST_REASONS and error.retry_after_s is None
+            fails_fast = has_trait(error.reason, "fails_fast") and error.retry_after_s is None
             if delay_s is None or delay_s >= left_s or fails_fast:
                 raise error from unknown_outcome
-            if error.reason in OUTCOME_UNKNOWN_REASONS:
+            if has_trait(error.reason, "may_have_run"):
                 unknown_outcome = error
             # Other errors come from the leader or from a limit, which a new link must not evade.
             if error.status_code in _LINK_FAILED or error.reason == DiskFullError.reason:

@@ -9,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.archives import Run
 from prism_client.errors import ClientError
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive import links
 
@@ -26,13 +26,13 @@ def resolve_local(path: str | os.PathLike[str]) -> str:
     try:
         return links.resolve(path)
     except OSError as error:
-        metadata = BY_SANDBOX if isinstance(error, PermissionError) else None
-        raise ClientError(f"{path}: {error.strerror}", metadata=metadata) from None
+        reason = "UNSAFE_LINK" if isinstance(error, PermissionError) else ""
+        raise ClientError(f"{path}: {error.strerror}", reason=reason) from None
 
 
 def _mismatch(message: str) -> ClientError:
     """Return the error for a copy that would work if the sandbox had another type of file."""
-    return ClientError(message, metadata=BY_SANDBOX)
+    return ClientError(message, reason="COPY_MISMATCH")
 
 
 def with_slashes(path: str) -> str:

@@ -36,7 +36,7 @@ from prism_client.aio.streams.archives import (
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB, KIB, MIB
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 from prism_contract.rpc.status import RemoteError
 from prism_contract.threads import join
 from prism_formats.archive import local

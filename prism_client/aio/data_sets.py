@@ -17,6 +17,7 @@ from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, error_of
 from prism_contract.image_names import parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_contract.reasons import has_trait
 from prism_contract.rpc.status import RemoteError
 from prism_contract.threads import run_in_thread
 from prism_formats.archive.entry import END
@@ -28,10 +29,7 @@ _Piece = bytes | pb.ImportCopy
 
 #: Maximum size of one read. With the parallel readers for S3, up to 128 MiB are in memory.
 _READ_BYTES: Final = 4 * MIB
-#: Errors that are retried: the node has removed a base version, or has received no data for
-#: minutes. The next attempt resumes the import.
-_RETRIED_REASONS: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
-#: How often one import is resumed after these errors.
+#: How often one import is resumed.
 _RETRIES_MAX: Final = 3
 
 
@@ -91,7 +89,7 @@ async def import_data_set(
         try:
             answer = await _send(connection, first, _requests(_read_ahead(files, pieces)), report)
         except (RemoteError, UnreachableError) as error:
-            if error.reason in _RETRIED_REASONS and retries_left:
+            if has_trait(error.reason, "import_resumes") and retries_left:
                 retries_left -= 1
             else:
                 await reconnection.wait(error)

@@ -34,6 +34,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import MIB
+from prism_contract.reasons import has_trait
 
 #: Maximum number of bytes per output stream in a result. It protects this process's memory.
 OUTPUT_LIMIT_BYTES: Final = 64 * MIB
@@ -387,7 +388,7 @@ class AsyncExec(HintsMixin):
         try:
             await self._connection.call(lambda stubs: stubs.sandboxes.KillExec, request, timeout_s)
         except PrismError as error:
-            if error.reason not in ("EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE"):
+            if not has_trait(error.reason, "not_running"):
                 raise
 
     def disconnect(self) -> None:

@@ -18,7 +18,7 @@ from prism_client.aio.waking import may_wake, open_when_ready, wake
 from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
 from prism_client.errors import ClientError
-from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
+from prism_client.failures import Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.addresses import Address
 from prism_contract.errors import (
@@ -27,6 +27,7 @@ from prism_contract.errors import (
     PrismError,
     SandboxSavedError,
 )
+from prism_contract.reasons import has_trait
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
 #: Bytes per message: small compared with the flow-control window, and large compared with the
@@ -239,9 +240,8 @@ class PortForwarder:
                 if link.direct and (link.refused(error) or is_absent):
                     continue
                 attempts += 1
-                if (
-                    error.status_code is not grpc.StatusCode.UNAVAILABLE
-                    or error.reason in SANDBOX_ENDED_REASONS
+                if error.status_code is not grpc.StatusCode.UNAVAILABLE or has_trait(
+                    error.reason, "ended"
                 ):
                     raise error from None
                 # Also after the last attempt: the next connection can use another member.
@@ -287,7 +287,7 @@ class PortForwarder:
         is_missing = (
             isinstance(error, RemoteError) and error.status_code is grpc.StatusCode.NOT_FOUND
         )
-        if error.reason in SANDBOX_ENDED_REASONS or is_missing:
+        if has_trait(error.reason, "ended") or is_missing:
             self._is_sandbox_gone = True
             self.stop()
 

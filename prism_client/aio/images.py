@@ -22,12 +22,11 @@ from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.reasons import has_trait
 from prism_contract.rpc.status import RemoteError
 from prism_contract.specs import inherit
 from prism_contract.threads import run_in_thread, start_in_thread
 
-#: Errors from nodes and registries that are not retried: the same pull would fail again.
-_FINAL_REASONS: Final = frozenset({"REGISTRY_UNREACHABLE", "REGISTRY_BUSY"})
 #: Limit for calls that transfer a whole image.
 _TRANSFER_TIMEOUT_S: Final = 6 * 3600.0
 #: Timeout for calls that copy a disk. Without reflinks, a node copies all data of the sandbox.
@@ -78,7 +77,7 @@ async def pull_image(
         except (RemoteError, UnreachableError) as broken:
             error = broken
         gives_up = error.reason == "NODE_UNREACHABLE" and not waits_for_node
-        if error.reason in _FINAL_REASONS or gives_up:
+        if has_trait(error.reason, "registry_down") or gives_up:
             raise error
         await reconnection.wait(error)
 

@@ -14,9 +14,8 @@ from prism_contract.causes import (
     NODE_OVERLOADED,
     explain_unavailable_data,
 )
-from prism_contract.errors import RECREATE
 from prism_contract.limits import MIB
-from prism_contract.origins import origin_of
+from prism_contract.reasons import RECREATE, origin_of
 
 StreamName = Literal["stdout", "stderr"]
 

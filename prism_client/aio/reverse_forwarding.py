@@ -20,7 +20,8 @@ from prism_client.compat import TaskGroup
 from prism_client.failures import Backoff, Deadline, retry_delay_s
 from prism_client.ports import check_port
 from prism_contract.addresses import Address
-from prism_contract.errors import REPEAT, PrismError
+from prism_contract.errors import PrismError
+from prism_contract.reasons import REPEAT, has_trait
 from prism_contract.rpc.status import RemoteError
 
 logger = logging.getLogger(__name__)
@@ -35,8 +36,6 @@ _FEW_CONNECTIONS: Final = 4
 _IN_USE_S: Final = 2.0
 #: Time between two checks whether the forward listens, or has room for another connection.
 _POLL_S: Final = 0.05
-#: The reasons with which a node that runs commands refuses to listen.
-_REFUSED: Final = ("PORT_IN_USE", "QUEUE_FULL", "UNIMPLEMENTED")
 
 #: The connections of all forwards. The event loops of a process share its descriptors.
 _all_tasks: Final[set[asyncio.Task[None]]] = set()
@@ -99,7 +98,7 @@ class ReverseForwarder:
         known = self._connection.recoveries
         while self._recoveries < known.get(self._sandbox.id, 0) and not self.ended.done():
             if not deadline.left_s:
-                if self._error is not None and self._error.reason in _REFUSED:
+                if self._error is not None and has_trait(self._error.reason, "no_listener"):
                     raise self._error
                 return  # the command has the same problem, and explains it
             await asyncio.sleep(_POLL_S)

@@ -13,6 +13,7 @@ from prism_client.aio.options import SandboxOptions, check_texts
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.reasons import has_trait
 
 logger = logging.getLogger(__name__)
 
@@ -20,8 +21,6 @@ logger = logging.getLogger(__name__)
 ATTEMPTS: Final = 6
 #: The pauses between six failed starts add up to a minute, in which a node can restart.
 _PAUSE_MAX_S: Final = 30
-#: A program can provoke these on an overcommitted node, but they also hit innocent ones.
-_PRESSURES: Final = frozenset({"NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE"})
 #: Metadata key that marks an error as final, so that a rollout does not retry a failed `grade`.
 _EXHAUSTED: Final = "attempts"
 #: With one reserved core, a timeout is never blamed on a busy node (docs/adr/0239).
@@ -97,8 +96,8 @@ class Scoring:
             return sandbox is not None or self.has_submission
         faults.append(_cause(error))
         # If the last two attempts both ran out of memory or disk, the work is the cause.
-        is_repeated = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
-        return sandbox is not None and is_repeated
+        is_pressure = all(has_trait(each, "pressure") for each in faults[-2:])
+        return sandbox is not None and len(faults) == self.attempts > 1 and is_pressure
 
     def _reserve_cpu(self, sandbox: AsyncSandbox) -> None:
         """Reserve CPU time for the next attempts, so that a slow program cannot blame the node."""

@@ -12,6 +12,7 @@ from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_unt
 from prism_client.ports import wakes
 from prism_contract.errors import PrismError
 from prism_contract.names import NO_WAKE
+from prism_contract.reasons import has_trait
 
 _Opened = TypeVar("_Opened")
 
@@ -82,7 +83,7 @@ async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
         PrismError: The sandbox does not start running again.
     """
     if sandbox.state != READY and await wake(connection, sandbox):
-        if sandbox.reason in ("PAUSE_FAILED", "RESUME_FAILED"):  # from an earlier attempt
+        if has_trait(sandbox.reason, "failed_change"):  # from an earlier attempt
             sandbox = await get_latest(connection, sandbox)
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))
 

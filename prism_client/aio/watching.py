@@ -14,7 +14,8 @@ from prism_client.enums import state_name
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
 from prism_contract.causes import CLUSTER_FULL, Condition
-from prism_contract.errors import REPEAT, DeadlineError, PrismError, SandboxGoneError
+from prism_contract.errors import DeadlineError, PrismError, SandboxGoneError
+from prism_contract.reasons import REPEAT, has_trait
 from prism_contract.rpc.status import RemoteError, to_status
 
 logger = logging.getLogger(__name__)
@@ -42,8 +43,6 @@ _STARTING: Final = frozenset(
         pb.SANDBOX_STATE_STARTING,
     }
 )
-#: The node could not pause or resume the sandbox, which keeps its state.
-_FAILED_CHANGE_REASONS: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 #: Reason of a PENDING sandbox that no existing node can run, even if the nodes were empty.
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
 #: The node does not have the image of a new sandbox yet.
@@ -138,7 +137,7 @@ async def wait_until(
                 on_change(sandbox)
                 if sandbox.state == wanted or is_enough(sandbox):
                     return sandbox
-                if sandbox.reason in _FAILED_CHANGE_REASONS and sandbox.state in (READY, PAUSED):
+                if has_trait(sandbox.reason, "failed_change") and sandbox.state in (READY, PAUSED):
                     raise ClientError(f"sandbox {sandbox.name} is still {_describe(sandbox)}")
                 if wanted == SAVED and sandbox.state in _STARTING:
                     # The sandbox was saved, and a request has already woken it again.

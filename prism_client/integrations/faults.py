@@ -9,7 +9,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.rollouts import is_fault
 from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import ClusterFaultError
-from prism_contract.errors import REPEAT, PrismError
+from prism_contract.errors import PrismError
+from prism_contract.reasons import REPEAT
 
 #: The model can replace the program of a probe with one that never ends.
 _PROBE_TIMEOUT_S: Final = 10

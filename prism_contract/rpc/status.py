@@ -9,7 +9,8 @@ from google.protobuf import duration_pb2
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from prism_contract import errors
+from prism_contract import errors, limits
+from prism_contract.reasons import row_of
 
 DOMAIN: Final = "prism"
 DETAILS_KEY: Final = "grpc-status-details-bin"
@@ -20,38 +21,11 @@ FAILURE_KEY: Final = "prism-failure-bin"
 #: copies of the error message. In one of them, each byte that is not ASCII takes three bytes.
 _MESSAGE_BYTES_MAX: Final = 1000
 
-#: gRPC status by error class. A class that is missing here has the status of its base class.
-STATUS_OF: Final[dict[type[errors.PrismError], grpc.StatusCode]] = {
-    errors.InvalidArgumentError: grpc.StatusCode.INVALID_ARGUMENT,
-    errors.NotFoundError: grpc.StatusCode.NOT_FOUND,
-    errors.AlreadyExistsError: grpc.StatusCode.ALREADY_EXISTS,
-    errors.AmbiguousError: grpc.StatusCode.FAILED_PRECONDITION,
-    errors.WrongStateError: grpc.StatusCode.FAILED_PRECONDITION,
-    errors.QueueFullError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.NoCapacityError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.QuotaExceededError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.TooManyCallsError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.DiskFullError: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.NotLeaderError: grpc.StatusCode.UNAVAILABLE,
-    errors.NoLeaderError: grpc.StatusCode.UNAVAILABLE,
-    errors.OutcomeUnknownError: grpc.StatusCode.UNAVAILABLE,
-    errors.StoppingError: grpc.StatusCode.UNAVAILABLE,
-    errors.NodeUnreachableError: grpc.StatusCode.UNAVAILABLE,
-    errors.StepPendingError: grpc.StatusCode.UNAVAILABLE,
-    errors.RegionUnreachableError: grpc.StatusCode.UNAVAILABLE,
-    errors.RegistryUnreachableError: grpc.StatusCode.UNAVAILABLE,
-    errors.IdentityProviderError: grpc.StatusCode.UNAVAILABLE,
-    errors.SandboxGoneError: grpc.StatusCode.UNAVAILABLE,
-    errors.CompactedError: grpc.StatusCode.OUT_OF_RANGE,
-    errors.UnauthenticatedError: grpc.StatusCode.UNAUTHENTICATED,
-    errors.PermissionDeniedError: grpc.StatusCode.PERMISSION_DENIED,
-    errors.NotServedError: grpc.StatusCode.UNIMPLEMENTED,
-    errors.DeadlineError: grpc.StatusCode.DEADLINE_EXCEEDED,
-    errors.StartupError: grpc.StatusCode.FAILED_PRECONDITION,
-    errors.PrismError: grpc.StatusCode.INTERNAL,
-}
 #: Message of the INTERNAL error that grpc.aio raises if the connection breaks during a write.
 BROKEN_WRITE: Final = "Internal error from Core"
+#: Parts of the messages with which gRPC and Prism's server refuse a request for its size. Their
+#: status is RESOURCE_EXHAUSTED, as if the server were busy.
+_REQUEST_TOO_LARGE: Final = ("Sent message larger than max", "a message of the client is longer")
 _CODE_OF_VALUE: Final = {code.value[0]: code for code in grpc.StatusCode}
 #: Parts of gRPC's own messages, and what they mean.
 _CONNECTION_FAILURES: Final = {
@@ -65,12 +39,17 @@ _CONNECTION_FAILURES: Final = {
 
 
 def code_of(error: errors.PrismError) -> grpc.StatusCode:
-    """Return the gRPC status code for an error."""
-    for kind in type(error).__mro__:
-        code = STATUS_OF.get(kind)
-        if code is not None:
-            return code
-    return grpc.StatusCode.INTERNAL
+    """Return the gRPC status code of an error, also if another process has reported it.
+
+    A class of `errors` has the status of its own reason. So a `WrongStateError` keeps its status
+    if it passes on the reason of a failed start.
+    """
+    if isinstance(error, RemoteError):
+        return error.status_code
+    kinds: list[Any] = [each for each in type(error).__mro__ if each.__module__ == errors.__name__]
+    is_plain = kinds[0] is errors.PrismError and error.reason != error.cause
+    status = row_of(error.reason if is_plain else kinds[0].reason).status
+    return grpc.StatusCode[status or "INTERNAL"]
 
 
 def code_from_number(value: int) -> grpc.StatusCode:
@@ -160,6 +139,13 @@ def from_rpc_error(error: grpc.RpcError) -> RemoteError:
                 return RemoteError(status)
     code = call.code()
     message = call.details() or ""
+    is_exhausted = code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    if is_exhausted and any(part in message for part in _REQUEST_TOO_LARGE):
+        text = (
+            f"the request is larger than {limits.MESSAGE_BYTES_MAX // limits.MIB} MiB: "
+            "put large data into a file, or send it as the input of a command"
+        )
+        return RemoteError(to_status(errors.InvalidArgumentError(text)))
     if code is grpc.StatusCode.INTERNAL and message == BROKEN_WRITE:
         code = grpc.StatusCode.UNAVAILABLE
         message = "the connection broke while sending"

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
-from prism_contract.origins import CLUSTER_FAULTS
+from prism_contract.reasons import CLUSTER_FAULTS
 from prism_control.state.archive import Archive
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.logs import LogRow, LogTable, Phase, PulledImage

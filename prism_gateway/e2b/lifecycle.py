@@ -24,14 +24,12 @@ from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.regions import RegionWatch, set_region
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
-from prism_client.errors import ClientError
 from prism_contract.errors import (
-    NotServedError,
     PrismError,
-    QuotaExceededError,
 )
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import NO_WAKE
+from prism_contract.reasons import has_trait
 from prism_gateway.cluster import Cluster, get_sandbox, public_id
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.records import (
@@ -63,10 +61,6 @@ _PAUSES_MAX: Final = 50
 _RETRY_S: Final = 5.0
 #: The shortest TTL that the API accepts. It is used for an end time in the past.
 _TTL_MIN_S: Final = 0.001
-#: The cluster has refused a pause, or its node has failed. After other errors, it may still happen.
-_FAILED_PAUSE_REASONS: Final = frozenset(
-    {NotServedError.reason, QuotaExceededError.reason, ClientError.reason}
-)
 
 
 def get_retention(fields: Mapping[str, Any]) -> int:
@@ -147,7 +141,7 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
         # Without its memory, a paused sandbox is a stopped one: only its files remain.
         await (handle.pause(to_disk=to_disk) if keeps_memory else handle.stop())
     except PrismError as error:
-        has_failed = error.reason in _FAILED_PAUSE_REASONS
+        has_failed = has_trait(error.reason, "no_pause")
         if has_failed and not pauses_at_timeout:
             # If the sandbox keeps running, it must still end at its timeout.
             with suppress(PrismError):

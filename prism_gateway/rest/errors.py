@@ -9,9 +9,11 @@ from google.protobuf import json_format
 from google.rpc import code_pb2
 
 from prism_contract.errors import PrismError
-from prism_contract.rpc.status import to_status
+from prism_contract.reasons import origin_of
+from prism_contract.rpc.status import DOMAIN, to_status
 from prism_gateway.responses import STATUS_OF_CODE, RefusedError, Send, send_response
 
+_ERROR_INFO: Final = "type.googleapis.com/google.rpc.ErrorInfo"
 #: Codes of the errors that the gateway itself finds, by their HTTP status.
 _CODE: Final = {
     401: "UNAUTHENTICATED",
@@ -35,10 +37,16 @@ def describe_error(error: PrismError) -> tuple[int, dict[str, Any]]:
         http_status = error.status
         code = _CODE.get(http_status, "INVALID_ARGUMENT")
     details = [_to_dict(detail) for detail in status.details]
+    info = next((each for each in details if "reason" in each), None)
+    if info is None:  # gRPC's own errors have no details
+        info = {"@type": _ERROR_INFO, "reason": code, "domain": DOMAIN}
+        details.append(info)
+    metadata = info.setdefault("metadata", {})
+    metadata.setdefault("origin", origin_of(info["reason"], metadata))
     body = {
         "code": http_status,
         "status": code,
-        "reason": next((each["reason"] for each in details if "reason" in each), code),
+        "reason": info["reason"],
         # The client library explains errors of the connection, which have no message of Prism.
         "message": _name_field(error.message, error.field),
         "details": details,

@@ -21,7 +21,7 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
 from prism_contract.limits import MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MIB
-from prism_contract.origins import origin_of
+from prism_contract.reasons import has_trait, origin_of
 from prism_daemon_base.fairness import SharedSlots
 from prism_gateway.responses import RefusedError
 from prism_gateway.sandbox_fusion import stack
@@ -46,8 +46,6 @@ _FILES_MAX: Final = 1000
 _STARTS_MAX: Final = 8
 #: The pause between two attempts doubles up to this time.
 _PAUSE_MAX_S: Final = 10.0
-#: Reasons with the origin "caller" that a client of this API cannot avoid.
-_TEMPORARY: Final = ("QUOTA_EXCEEDED", "REQUESTED", "IDLE_TIMEOUT", "DISCONNECTED")
 _OPTIONS: Final[SandboxOptions] = {
     # With a reservation, a burst waits in the scheduler's queue, and does not overload the nodes.
     "reserved_cpu": 0.5,
@@ -111,8 +109,8 @@ class Response(msgspec.Struct):
 
 def is_temporary(error: PrismError) -> bool:
     """Return whether another sandbox can succeed, such as after somebody has deleted this one."""
-    is_listed = (error.cause or error.reason) in _TEMPORARY
-    return error.origin == "cluster" or error.retry is not None or is_listed
+    passes = has_trait(error.cause or error.reason, "passes")
+    return error.origin == "cluster" or error.retry is not None or passes
 
 
 def charged_time_s(usage: Usage | None) -> float | None:

@@ -13,7 +13,8 @@ import pytest
 import pytest_asyncio
 
 from prism_agent.runtime.registry import AUTO, candidates
-from prism_client import AsyncPrism, PrismError
+from prism_client import AsyncPrism, InvalidArgumentError, PrismError
+from prism_contract.limits import MESSAGE_BYTES_MAX
 from tests import needs
 from tests.integration.filled_sandboxes import mounted
 from tests.integration.odd_files import nested, python
@@ -204,6 +205,21 @@ async def test_odd_users_are_never_the_fault_of_the_caller(prism: AsyncPrism) ->
         for home in ("/a\0b", "/" + "a" * 300, "/a" * 3000, "/a" * 2**17):
             await sandbox.files.write("/etc/passwd", f"me:x:5:5::{home}:/bin/sh\n")
             assert not await find_wrong_origins(sandbox.exec("true", user="me", cwd="~"))
+
+
+async def test_a_request_above_the_limit_is_the_fault_of_the_caller(prism: AsyncPrism) -> None:
+    large = "x" * MESSAGE_BYTES_MAX
+    async with prism.create() as sandbox:
+        for call in (
+            lambda: sandbox.exec(["echo", large]),
+            lambda: sandbox.exec("cat", env={"A": large}, input="a"),
+            lambda: prism.create(env={"A": large}),
+            lambda: prism.rollout(lambda each: each.exec(["echo", large])),
+        ):
+            with pytest.raises(InvalidArgumentError, match="larger than 4 MiB") as failed:
+                await call()
+            assert failed.value.origin == "caller"
+        await sandbox.exec("true", check=True)
 
 
 async def test_a_sandbox_cannot_fill_the_memory_or_the_disk_of_its_client(

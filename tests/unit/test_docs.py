@@ -25,6 +25,7 @@ def _anchors(page: Path) -> set[str]:
     [
         ("cli.md", generate.cli_page),
         ("configuration.md", generate.configuration_page),
+        ("reasons.md", generate.reasons_page),
         ("sandboxes/runtimes.md", generate.runtimes_page),
     ],
 )

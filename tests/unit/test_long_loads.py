@@ -16,8 +16,9 @@ from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import pull
 from prism_agent.sandboxes.history import disk
-from prism_contract.errors import REPEAT, NodeUnreachableError, PrismError, StepPendingError
+from prism_contract.errors import NodeUnreachableError, PrismError, StepPendingError
 from prism_contract.limits import SKIPPED_STEPS
+from prism_contract.reasons import REPEAT
 from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.collector import Collector

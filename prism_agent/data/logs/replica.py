@@ -19,9 +19,10 @@ from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged, is_
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
-from prism_contract.errors import REPEAT, PrismError
+from prism_contract.errors import PrismError
 from prism_contract.limits import KIB, MIB
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.reasons import REPEAT
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically

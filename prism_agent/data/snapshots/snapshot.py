@@ -19,7 +19,7 @@ from prism_agent.data.workers.jobs import (
 )
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 
 
 class SnapshotError(errors.PrismError):

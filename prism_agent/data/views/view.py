@@ -288,7 +288,7 @@ class View:
     def open(self, node: Node) -> Iterator[Content]:
         """Return the data of a regular file."""
         if node.file.digest:
-            raise OSError(errno.ESTALE, "a link in its path has changed during the call", node.path)
+            raise OSError(errno.EAGAIN, "a link in its path has changed during the call", node.path)
         if node.place is None:
             extents = [(each.offset, each.size) for each in node.file.pieces]
             yield Content(extents, lambda offset, size: self._read_saved(node.file, offset, size))

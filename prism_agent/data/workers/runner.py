@@ -24,7 +24,8 @@ from prism_agent.data.workers.parent import Parent
 from prism_agent.data.workers.shares import AgentShares
 from prism_agent.linux.node_size import CORES, pool_size
 from prism_agent.linux.project_processes import charged
-from prism_contract.errors import REPEAT, WrongStateError
+from prism_contract.errors import WrongStateError
+from prism_contract.reasons import REPEAT
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import shorten
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX, reason_of_errno
 
 _TEXTS: Final = {
     errno.EACCES: "permission denied for the sandbox's user",
@@ -74,5 +74,4 @@ def _translate(error: OSError, path: str, field: str) -> PrismError:
     if code in _NO_SPACE_ERRNOS:
         return DiskFullError(f"{shown}: no space is left in the sandbox", metadata=BY_SANDBOX)
     text = _TEXTS.get(code, os.strerror(code))
-    reason = "FILE_" + errno.errorcode.get(code, "ERROR")
-    return WrongStateError(f"{shown}: {text}", field=field, reason=reason)
+    return WrongStateError(f"{shown}: {text}", field=field, reason=reason_of_errno(code))

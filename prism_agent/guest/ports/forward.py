@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from prism_agent import limits
 from prism_contract.errors import NotServedError, PrismError, SandboxGoneError, WrongStateError
-from prism_contract.origins import Origin
+from prism_contract.reasons import Origin
 
 #: Value of SO_LINGER that makes `close` reset the connection. The program in the sandbox must not
 #: mistake an interrupted transfer for a complete one.

@@ -22,7 +22,7 @@ from prism_agent.guest.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BY
 from prism_agent.linux.mounts import unmount
 from prism_contract.errors import QueueFullError
 from prism_contract.limits import MIB
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 
 #: Mount point of the tmpfs in the directory of the execs, if the rings are in memory.
 MEMORY: Final = "memory"

@@ -19,7 +19,7 @@ from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.errors import InvalidArgumentError, QueueFullError, WrongStateError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 from prism_formats.archive.system import system
 from prism_formats.checkpoints import checkpoint
 

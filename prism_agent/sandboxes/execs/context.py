@@ -10,7 +10,7 @@ from prism_agent.linux.devices.pool import environment as device_environment
 from prism_agent.runtime.guest import ID_TOO_LARGE, Guest, User
 from prism_contract.errors import InvalidArgumentError, SandboxGoneError
 from prism_contract.names import shorten
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 
 
 @dataclass(frozen=True, slots=True)

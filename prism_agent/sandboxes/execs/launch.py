@@ -17,7 +17,7 @@ from prism_agent.sandboxes.execs.context import ExecContext
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_contract.errors import DiskFullError, PrismError, QueueFullError
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Nearly every program supports this terminal type. A client can set another one in `env`.

@@ -31,7 +31,7 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.errors import QueueFullError, SandboxGoneError
 from prism_contract.limits import DISCONNECT_GRACE_S
 from prism_contract.names import generate_id
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 
 _SILENT: Final = "the sandbox's supervisor does not answer"
 #: Five periods of the CPU limit.

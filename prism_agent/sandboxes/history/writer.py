@@ -39,9 +39,9 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
 from prism_agent.storage.journal import boot_id
-from prism_contract.causes import CUT_OFF
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
+from prism_contract.reasons import has_trait
 from prism_contract.threads import join
 from prism_daemon_base.notifier import Notifier
 
@@ -220,10 +220,10 @@ class StepWriter:
             return False
         sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
         reason = (sandbox or self.handle.record).reason
-        if self.handle.end_reason is not None and self.handle.end_reason[0] in CUT_OFF:
+        if self.handle.end_reason is not None and has_trait(self.handle.end_reason[0], "cut_off"):
             return True
         is_unassigned = reason == "NOT_ASSIGNED" and not self._node.is_shutting_down
-        return reason in CUT_OFF or is_unassigned or bool(sandbox and sandbox.successor)
+        return has_trait(reason, "cut_off") or is_unassigned or bool(sandbox and sandbox.successor)
 
     @property
     def is_leaving(self) -> bool:

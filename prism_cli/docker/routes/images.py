@@ -29,6 +29,7 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image, short_name, without_tag
+from prism_contract.reasons import has_trait
 
 #: Limit for a commit, which reads the whole disk.
 _COMMIT_TIMEOUT_S: Final = 6 * 3600.0
@@ -255,7 +256,7 @@ async def _pull(engine: Engine, call: Call, name: str) -> None:
                 progress = {"status": "Downloading", "id": each.node_name, "progressDetail": detail}
                 await call.write_json(progress)
     except PrismError as error:
-        if error.reason in ("IMAGE_NOT_FOUND", "IMAGE_DENIED") or status_of(error) == 404:
+        if has_trait(error.reason, "no_image") or status_of(error) == 404:
             text = f"pull access denied for {shown}, repository does not exist or may require login"
             raise DockerError(404, f"{text}: {error.message}") from None
         raise

@@ -29,7 +29,7 @@ from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_contract.numerals import is_integer, parse_integer
-from prism_contract.origins import CLUSTER_FAULTS
+from prism_contract.reasons import CLUSTER_FAULTS
 
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"

@@ -38,6 +38,7 @@ from prism_contract.downloads import parse_downloads
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image
 from prism_contract.names import HOST_IMAGE
+from prism_contract.reasons import has_trait
 from prism_contract.threads import run_in_thread
 from prism_formats.archive import links
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, parse
@@ -62,8 +63,6 @@ _FROM_ATTEMPTS: Final = 3
 _SHOW_DURATION_AFTER_S: Final = 1.0
 #: Default timeout of a RUN command. A command that runs longer probably hangs.
 _RUN_TIMEOUT_S: Final = 2 * 3600.0
-#: If a cached image is refused for these reasons, the build continues without it.
-_NO_ROOM_REASONS: Final = ("IMAGE_DISK_FULL", "QUOTA_EXCEEDED")
 _ENDS_WITH_NODE: Final = (sandbox_pb2.ON_NODE_LOSS_UNSPECIFIED, sandbox_pb2.ON_NODE_LOSS_LOST)
 #: The results of instructions that took longer than this are cached for later builds.
 SLOW_S = 5.0
@@ -237,7 +236,7 @@ class _Build:
                 try:
                     await self.commit(builder, cache.reference(keys[number]))
                 except PrismError as error:
-                    if error.reason not in _NO_ROOM_REASONS:
+                    if not has_trait(error.reason, "full"):
                         raise
                     self.say(f"{title} the files are not kept: {error.message}\n")
                 last_cached_s = time.monotonic()

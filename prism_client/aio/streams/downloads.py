@@ -7,7 +7,8 @@ from typing import Any
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Stubs
-from prism_contract.errors import REPEAT, PrismError
+from prism_contract.errors import PrismError
+from prism_contract.reasons import REPEAT
 
 
 class _Checksum:

@@ -25,7 +25,7 @@ from prism_client.aio.watching import (
     will_start,
 )
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, is_recovering, retry_delay_s
+from prism_client.failures import Backoff, is_recovering, retry_delay_s
 from prism_contract.errors import (
     PrismError,
     SandboxRestoredError,
@@ -34,6 +34,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.reasons import has_trait
 from prism_contract.repeats import COMMAND_INTERRUPTED, add_output
 from prism_contract.rpc.status import RemoteError
 
@@ -610,7 +611,7 @@ class ExecStream:
         """Return the error with a message that says what it means for the command."""
         if error.reason == "SANDBOX_LOST" and self.exec_id:
             return error  # the command may still run, if its node comes back
-        if error.reason in SANDBOX_ENDED_REASONS:
+        if has_trait(error.reason, "ended"):
             error.message = self._name_sandbox(error.message)
             return error
         if not self.exec_id or error.reason == SandboxRestoredError.reason:

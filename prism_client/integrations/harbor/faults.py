@@ -14,7 +14,7 @@ from prism_client.aio.watching import READY, condition_of
 from prism_client.compat import wait_for
 from prism_client.integrations.faults import is_in_recovery
 from prism_contract.causes import DATA_UNAVAILABLE, LEASE_EXPIRED
-from prism_contract.origins import origin_of
+from prism_contract.reasons import origin_of
 
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
 _faults: Final[dict[object, str]] = {}

@@ -52,11 +52,10 @@ from prism_client.integrations.inspect_ai.hooks import note_sandbox
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.results import with_usage
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
+from prism_contract.reasons import has_trait
 
 #: In a full cluster, a sample waits up to this long for another sample to end.
 _START_TIMEOUT_S: Final = 600.0
-#: Error reasons that mean that the sandbox has ended and accepts no commands.
-_ENDED: Final = frozenset({"NOT_FOUND", "SANDBOX_GONE", "WRONG_STATE"})
 #: Label with the user and the machine that run the evaluation.
 _OWNER: Final = "inspect-owner"
 #: Time limit of a command that reads or writes a file in the sandbox.
@@ -317,7 +316,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         except ClusterFaultError:
             raise  # Inspect ends the sample for an exception that it does not know
         except PrismError as error:
-            if error.reason not in _ENDED and error.origin != "sandbox":
+            if not has_trait(error.reason, "not_running") and error.origin != "sandbox":
                 raise
             raise SandboxUnavailableError(error.message) from error
 

@@ -11,7 +11,7 @@ from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
-from prism_contract.origins import origin_of
+from prism_contract.reasons import origin_of
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
 from prism_control.calls.context import (

@@ -14,8 +14,9 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 from prism.agent.v1 import calls_pb2, steps_pb2
 
-from prism_contract.errors import REPEAT, PrismError, StepPendingError, WrongStateError
+from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
+from prism_contract.reasons import REPEAT
 from prism_contract.rpc.status import RemoteError
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories.readers import (

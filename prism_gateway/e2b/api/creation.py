@@ -19,6 +19,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismErro
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
+from prism_contract.reasons import has_trait
 from prism_contract.regions import HERE, is_region_pattern, matches, validate_patterns
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.api.shapes import TEMPLATE_DEFAULT
@@ -48,9 +49,6 @@ from prism_gateway.e2b.volumes.names import find_volume
 
 #: Key of the metadata that chooses the region, since E2B's SDKs have no option for it.
 _REGION: Final = "prism-region"
-#: If the start from a template's snapshot fails with one of these error reasons, the sandbox starts
-#: from the template's image instead.
-_FALLBACK_REASONS: Final = frozenset({"NO_SUITABLE_NODE", "SNAPSHOT_NOT_FOUND", "START_FAILED"})
 #: Release 1 of E2B's packages. They send no token with `run_code`, unlike release 2.
 _FIRST_RELEASE: Final = re.compile(r"e2b-(js|python)-sdk/1\.")
 #: Clients that send `allow_internet_access: true` also if their user has not asked for it: E2B's
@@ -193,7 +191,7 @@ async def _start_from_prepared_snapshot(
     try:
         return (await start_sandbox(connection, resuming, may_be_repeated=True))[1]
     except PrismError as error:
-        if error.reason in _FALLBACK_REASONS:
+        if has_trait(error.reason, "bad_snapshot"):
             request.request_id += "-image"
         # A reused id: the client repeats a request that has started its sandbox from the image.
         elif error.reason != "REQUEST_ID_REUSED":

@@ -17,9 +17,10 @@ from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import condition_of, wait_until
-from prism_contract.errors import REPEAT, InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
+from prism_contract.reasons import REPEAT
 from prism_contract.regions import HERE
 from prism_daemon_base import loop_turns
 from prism_gateway.cluster import (

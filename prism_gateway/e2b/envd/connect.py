@@ -17,9 +17,10 @@ import grpc
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
+from prism_contract.rpc.status import code_of
 from prism_daemon_base import loop_turns
 from prism_gateway.e2b.fields import parse_object
-from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError, grpc_code
+from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError
 
 #: Input for a command comes in base64, which is a third larger.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
@@ -32,7 +33,7 @@ _CODES_OF_HTTP: Final = {
     401: "unauthenticated",
     403: "permission_denied",
     408: "deadline_exceeded",
-    413: "resource_exhausted",
+    413: "invalid_argument",
     429: "resource_exhausted",
     500: "internal",
     502: "unavailable",
@@ -47,7 +48,7 @@ def error_code(error: PrismError) -> str:
     """Return the name of an error's code."""
     if isinstance(error, RefusedError):
         return _CODES_OF_HTTP.get(error.status, "unimplemented")
-    code = grpc_code(error)
+    code = code_of(error)
     return "canceled" if code is grpc.StatusCode.CANCELLED else code.name.lower()
 
 

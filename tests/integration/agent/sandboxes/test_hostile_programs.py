@@ -10,7 +10,7 @@ import grpc
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.causes import TIMEOUT_REASONS
+from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.limits import MIB
 from prism_contract.rpc.status import from_rpc_error
 from tests import needs
@@ -130,7 +130,7 @@ async def test_time_limit_ends_processes_that_left_the_session(
         sleep 1004
     """
     limited = await agent.run(sandbox, ["sh", "-c", script], timeout_s=2 * slack)
-    assert limited.exit.reason in TIMEOUT_REASONS
+    assert limited.exit.reason in ("TIMEOUT", NODE_OVERLOADED)
     # The command that was started before, on its own.
     await until_processes_are(agent, sandbox, 1)
     assert (await agent.run(sandbox, ["pgrep", "-a", "sleep"])).stdout.endswith(b"sleep 1000\n")

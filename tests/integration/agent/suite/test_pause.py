@@ -5,7 +5,7 @@ import time
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.causes import TIMEOUT_REASONS
+from prism_contract.causes import NODE_OVERLOADED
 from prism_daemon_base.capabilities import Capability
 from tests import needs
 from tests.rigs.agent.file_calls import read, write
@@ -107,7 +107,7 @@ async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     await resume(control_plane, sandbox)
     await call.send(stdin=b"go\n")
     assert (await call.result()).exit == sandbox_pb2.ExecExit()
-    assert (await endless.result()).exit.reason in TIMEOUT_REASONS
+    assert (await endless.result()).exit.reason in ("TIMEOUT", NODE_OVERLOADED)
 
 
 async def test_pause_does_not_use_up_time_limits_if_the_agent_restarts_meanwhile(

@@ -6,7 +6,7 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_points_below
-from prism_contract.causes import TIMEOUT_REASONS
+from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
@@ -75,7 +75,7 @@ async def test_timeout_kills_all_processes_of_an_exec(agent: AgentProcess, sandb
     result = await agent.run(sandbox, ["sh", "-c", script], timeout_s=0.3)
     assert result.code == 137
     assert result.exit.signal == 9
-    assert result.exit.reason in TIMEOUT_REASONS
+    assert result.exit.reason in ("TIMEOUT", NODE_OVERLOADED)
     # The exit is reported when the first process has died; the others may end a moment later.
     look = "while cat /proc/[0-9]*/comm | grep -q sleep; do :; done"
     assert (await agent.run(sandbox, ["sh", "-c", look], timeout_s=20)).code == 0

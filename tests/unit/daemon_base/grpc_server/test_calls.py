@@ -122,9 +122,10 @@ async def bench() -> AsyncIterator[Bench]:
 
 
 async def test_message_of_any_size_up_to_the_limit_returns_unchanged(bench: Bench) -> None:
-    for method, request in (("echo", bytes(MESSAGE_BYTES_MAX + 1)), ("size", b"5000000")):
-        error = await failure(bench.call(method)(request, timeout=60))
-        assert error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    error = await failure(bench.call("echo")(bytes(MESSAGE_BYTES_MAX + 1), timeout=60))
+    assert error.status_code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await failure(bench.call("size")(b"5000000", timeout=60))
+    assert error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "5000000 bytes" in error.message
     for size in (0, 1, 16_379, 16_384, 300_000, MESSAGE_BYTES_MAX):
         message = bytes(range(256)) * (size // 256) + bytes(size % 256)

@@ -18,7 +18,7 @@ from prism_contract.errors import (
     SandboxGoneError,
     WrongStateError,
 )
-from prism_contract.origins import BY_SANDBOX
+from prism_contract.reasons import BY_SANDBOX
 from prism_control.api.access.rules import ROLES
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.sandboxes.kept_requests import KeptRequests
