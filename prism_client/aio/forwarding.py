@@ -240,9 +240,8 @@ class PortForwarder:
                 if link.direct and (link.refused(error) or is_absent):
                     continue
                 attempts += 1
-                if error.status_code is not grpc.StatusCode.UNAVAILABLE or has_trait(
-                    error.reason, "ended"
-                ):
+                has_ended = has_trait(error.reason, "ended")
+                if error.status_code is not grpc.StatusCode.UNAVAILABLE or has_ended:
                     raise error from None
                 # Also after the last attempt: the next connection can use another member.
                 self._connection.discard_link(link)

@@ -1,11 +1,15 @@
 """Each error of the gateway says who has caused it."""
 
+import json
+from unittest.mock import AsyncMock, MagicMock, Mock
+
 import grpc
 import grpc.aio
 import pytest
 
 from prism_contract.errors import NoLeaderError, PrismError
 from prism_contract.rpc.status import from_rpc_error
+from prism_gateway import app
 from prism_gateway.e2b.envd.connect import error_code
 from prism_gateway.responses import RefusedError
 from prism_gateway.rest.errors import describe_error
@@ -39,6 +43,23 @@ def test_each_error_has_an_origin(error: PrismError, status: int, origin: str) -
     assert found == status
     assert info["reason"] == body["error"]["reason"]
     assert info["metadata"]["origin"] == origin
+
+
+async def test_unexpected_exception_has_an_origin(monkeypatch: pytest.MonkeyPatch) -> None:
+    rest = Mock(side_effect=KeyError, serves=lambda _: True)
+    for slow in ("ConsolePages", "RestApi", "SandboxApi"):
+        monkeypatch.setattr(app, slow, lambda *_: rest)
+    monkeypatch.setattr(app, "GatewayMetrics", MagicMock)
+    gateway = app.GatewayApp(
+        Mock(update_policy=AsyncMock()), "localhost", MagicMock(), 1, 2, Mock()
+    )
+    send = AsyncMock()
+    scope = {"type": "http", "method": "GET", "path": "/v1/sandboxes", "headers": []}
+    await gateway(scope, AsyncMock(), send)
+    rest.assert_called_once()
+    error = json.loads(send.call_args.args[0]["body"])["error"]
+    assert error["code"] == 500
+    assert error["details"][0]["metadata"]["origin"] == "cluster"
 
 
 @pytest.mark.parametrize("error", [_TOO_LARGE, RefusedError(413, "")])
