@@ -10,7 +10,7 @@ import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
-from unittest.mock import AsyncMock, MagicMock, Mock, patch
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -111,17 +111,17 @@ def test_annotations_in_the_code_of_an_agent_are_evaluated(monkeypatch: pytest.M
     assert result["text"] == "True"
 
 
-def _executor_with(process: Mock, framework: Mock) -> Any:
+def _executor_with(process: Mock, framework: Mock, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return an executor of smolagents whose Python process is a stand-in."""
-    with (
-        patch("prism_client.aio.operations.commands.start", AsyncMock()),
-        patch("prism_client.Exec", return_value=process),
-    ):
-        return create_executor(Mock(), framework)
+    monkeypatch.setattr("prism_client.aio.operations.commands.start", AsyncMock())
+    monkeypatch.setattr("prism_client.Exec", Mock(return_value=process))
+    return create_executor(Mock(), framework)
 
 
 @pytest.mark.parametrize("data", [b"\x89PNG", b"%!PS-Adobe-3.0 EPSF-3.0"])
-def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None:
+def test_a_final_answer_may_contain_no_other_image_than_png(
+    data: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def open_image(file: BinaryIO, formats: list[str]) -> None:
         assert formats == ["PNG"]
         if file.read() != b"\x89PNG":
@@ -139,15 +139,17 @@ def test_a_final_answer_may_contain_no_other_image_than_png(data: bytes) -> None
     process = MagicMock(write=answer)
     framework = Mock()
     framework.Image.open = open_image
-    executor = _executor_with(process, framework)
+    executor = _executor_with(process, framework, monkeypatch)
     with suppress(OSError):
         executor.run_code_raise_errors("final_answer(image)")
     assert framework.deserialize.called == (data == b"\x89PNG")
 
 
-def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents() -> None:
+def test_python_that_cannot_read_its_image_ends_the_run_of_smolagents(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     process = MagicMock(wait=Mock(side_effect=UNREADABLE))
-    executor = _executor_with(process, Mock())
+    executor = _executor_with(process, Mock(), monkeypatch)
     with pytest.raises(ClusterFaultError):
         executor.run_code_raise_errors("import numpy")
 
