@@ -20,7 +20,6 @@ import contextlib
 import gc
 import itertools
 import logging
-import random
 import signal
 from collections.abc import Sequence
 from functools import partial
@@ -51,7 +50,7 @@ from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
-from prism_contract.limits import RECONNECT_MAX_S, RECONNECT_MIN_S
+from prism_contract.backoff import Backoff
 from prism_contract.names import generate_id
 from prism_contract.rpc.channels import open_channel
 from prism_contract.rpc.status import from_rpc_error
@@ -164,12 +163,11 @@ class ThinAgent:
     async def run(self) -> None:
         """Keep a session until the task is cancelled. Look for the leader as real agents do."""
         candidates = list(self._control)
-        delay_s = RECONNECT_MIN_S
+        backoff = Backoff(jitter=0.5)
         while True:
             if not candidates:
-                await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))
+                await asyncio.sleep(backoff.next_s())
                 candidates = list(self._control)
-                delay_s = min(2 * delay_s, RECONNECT_MAX_S)
             address = candidates.pop(0)
             leader = ""
             async with contextlib.AsyncExitStack() as stack:
@@ -193,7 +191,7 @@ class ThinAgent:
                     pass
             if self.is_connected:
                 candidates = list(self._control)
-                delay_s = RECONNECT_MIN_S
+                backoff.reset()
             self.is_connected = False
             if leader and leader != address:
                 candidates = [leader, *(each for each in candidates if each != leader)]

@@ -2,7 +2,8 @@
 
 ruff has no stable rules for `a, b = x, y`, `a = a + 1`, `assert (a, b) == (x, y)` and `fmt: skip`.
 Its rule PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14,
-threads that outlive their caller, and subprocesses of the event loop.
+threads that outlive their caller, subprocesses of the event loop, and new copies of a backoff, a
+token bucket or a cache that evicts.
 """
 
 import ast
@@ -25,6 +26,26 @@ _BARE_THREAD_CALL: Final = re.compile(r"\b(?:to_thread|run_in_executor)\b")
 _LOOP_SUBPROCESS: Final = re.compile(r"\bsubprocess_(?:exec|shell)\b")
 #: The only file of the product that may make bare thread calls.
 _THREAD_HELPERS: Final = Path("prism_contract/threads.py")
+#: A delay that grows: `pause_s = min(2 * pause_s, …)`, `pause_s *= 2` or `min(FIRST_S * 2**n, …)`.
+_OWN_BACKOFF: Final = re.compile(
+    r"\b(\w+_m?s) = min\((?:[\d.]+ \* \1|\1 \* [\d.]+),"
+    r"|_m?s \*= (?:2|1\.5)\b"
+    r"|_M?S(?:_MIN)? (?:\* 2 ?\*\*|<<)"
+)
+#: Tokens that grow with the time: `(now_s - last_s) * RATE_PER_S`.
+_OWN_BUCKET: Final = re.compile(r"_s\) \* [\w.]*(?:per_s|per_second|\brate)\b", re.IGNORECASE)
+#: The removal of the oldest entry of a dictionary.
+_OWN_EVICTION: Final = re.compile(r"(?:\bdel \S+\[|\.pop\()next\(iter\(|\.popitem\(last=False\)")
+#: They run on all systems, and only the daemons depend on cachetools.
+_CLIENT_PACKAGES: Final = ("prism_cli", "prism_client", "prism_contract", "prism_formats")
+#: Files that may contain these patterns, each with its reason.
+_OWN_PLUMBING: Final = {
+    "prism_agent/data/chunks/mounts.py": "eviction unmounts, and one reader takes no lock",
+    "prism_agent/data/logs/steps.py": "the size of an entry depends on the other entries",
+    "prism_agent/gate/ledger.py": "the ledger records which calls it has evicted",
+    "prism_agent/reconciler/transitions.py": "it is a queue",
+    "prism_daemon_base/token_bucket.py": "it is the token bucket",
+}
 
 
 def source_files() -> list[Path]:
@@ -178,6 +199,17 @@ def loop_subprocesses(source: str) -> Iterator[tuple[int, str]]:
             yield number, "use Child of prism_daemon_base/children.py"
 
 
+def own_plumbing(source: str, *, has_cachetools: bool = True) -> Iterator[tuple[int, str]]:
+    """Like `problems`, for the usual forms of a backoff, a token bucket and a cache that evicts."""
+    for number, line in enumerate(source.split("\n"), 1):
+        if _OWN_BACKOFF.search(line):
+            yield number, "use Backoff of prism_contract/backoff.py"
+        if _OWN_BUCKET.search(line):
+            yield number, "use TokenBucket of prism_daemon_base/token_bucket.py"
+        if has_cachetools and _OWN_EVICTION.search(line):
+            yield number, "use a cache of cachetools"
+
+
 def main(names: list[str]) -> int:
     status = 0
     for file in list(map(Path, names)) or source_files():
@@ -186,6 +218,8 @@ def main(names: list[str]) -> int:
         if file.parts[0].startswith("prism_") and file != _THREAD_HELPERS:
             found += bare_thread_calls(source)
             found += loop_subprocesses(source)
+            if file.as_posix() not in _OWN_PLUMBING:
+                found += own_plumbing(source, has_cachetools=file.parts[0] not in _CLIENT_PACKAGES)
         for number, advice in found:
             print(f"{file}:{number}: {advice}")
             status = 1

@@ -8,6 +8,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from prism_contract import errors, limits
 from prism_contract.addresses import is_local
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.reasons import REASONS, REPEAT, has_trait
 from prism_contract.rpc.status import DOMAIN, RemoteError, from_rpc_error, to_status
@@ -49,19 +50,6 @@ class Deadline:
     def left_s(self) -> float:
         """Seconds until the deadline; 0 after it."""
         return max(0.0, self._at - time.monotonic())
-
-
-class Backoff:
-    """Exponential backoff: each delay is twice as long as the one before, up to a limit."""
-
-    def __init__(self) -> None:
-        self._next_s = limits.RECONNECT_MIN_S
-
-    def next_s(self) -> float:
-        """Return the next delay in seconds."""
-        wait_s = self._next_s
-        self._next_s = min(self._next_s * 2, limits.RECONNECT_MAX_S)
-        return wait_s
 
 
 # ── Errors that programs can tell apart by their class ───────────────────────────────────────────

@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import IO, Final, cast
 
+from prism_contract.backoff import Backoff
 from prism_contract.limits import KIB
 
 #: The capacity of a pipe.
@@ -72,10 +73,9 @@ class Child:
 
     async def wait(self) -> int:
         """Return the exit status, or the negative signal. Others may still have the pipes open."""
-        pause_s = _POLL_MIN_S
-        while (status := self._process.poll()) is None:
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _POLL_MAX_S)
+        backoff = Backoff(_POLL_MIN_S, _POLL_MAX_S, jitter=0)
+        while (status := self._process.poll()) is None:  # noqa: ASYNC110 - no event tells it
+            await asyncio.sleep(backoff.next_s())
         return status
 
     def close(self) -> None:

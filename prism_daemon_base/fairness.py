@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from cachetools import FIFOCache
+
 #: An owner that had no work for this time is not in the middle of a burst.
 _QUIET_S: Final = 0.01
 #: Other owners count as busy if one of them had work within this time.
@@ -107,8 +109,8 @@ class QuietOwners:
     """
 
     def __init__(self) -> None:
-        #: When each owner last had work, ordered from the oldest to the most recent.
-        self._last_s: dict[str, float] = {}
+        #: When each owner last had work.
+        self._last_s: FIFOCache[str, float] = FIFOCache(_OWNERS_MAX)
         self._latest: str | None = None
         self._latest_s = -math.inf
         #: The last time at which an owner other than the latest one had work.
@@ -124,8 +126,6 @@ class QuietOwners:
             self._latest = owner
             self._other_s = self._latest_s
         self._latest_s = now_s
-        before_s = self._last_s.pop(owner, -math.inf)
+        before_s = self._last_s.get(owner, -math.inf)
         self._last_s[owner] = now_s
-        if len(self._last_s) > _OWNERS_MAX:
-            del self._last_s[next(iter(self._last_s))]
         return now_s - before_s > _QUIET_S and now_s - self._other_s < _OTHERS_BUSY_S

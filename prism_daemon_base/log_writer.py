@@ -15,6 +15,7 @@ from typing import Final
 
 from prism_contract.errors import StartupError
 from prism_contract.limits import MIB
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -168,10 +169,10 @@ class StreamWriter(_Writer):
 
     def __init__(self, name: str, descriptor: int, *, timeout_s: float = 0.0) -> None:
         super().__init__(name, descriptor)
-        self._timeout_s = timeout_s
-        #: A token bucket: the time that writes may still wait, as of `_waited_s`.
-        self._budget_s = timeout_s
-        self._waited_s = time.monotonic()
+        #: The time that writes may still wait. Its clock stands still during writes.
+        self._budget = TokenBucket(_WAITING_SHARE, timeout_s)
+        #: The total time of all writes.
+        self._writing_s = 0.0
         self._is_blocking = True
         with contextlib.suppress(OSError):  # it is closed
             self._is_blocking = not _make_non_blocking(descriptor)
@@ -184,8 +185,9 @@ class StreamWriter(_Writer):
         if self._is_blocking and os.isatty(self._descriptor):
             return data  # a writable terminal may have room for only one byte
         now_s = time.monotonic()
-        budget_s = self._budget_s + _WAITING_SHARE * (now_s - self._waited_s)
-        end_s = now_s + min(budget_s, self._timeout_s)
+        budget_clock_s = now_s - self._writing_s
+        budget_s = self._budget.tokens(budget_clock_s)
+        end_s = now_s + budget_s
         with contextlib.suppress(OSError):  # the thread tries again
             self._end_cut_line()
             if not self._is_blocking:
@@ -197,8 +199,9 @@ class StreamWriter(_Writer):
                 except BlockingIOError:  # another process was faster
                     if time.monotonic() >= end_s:
                         break
-        self._waited_s = time.monotonic()
-        self._budget_s = max(0.0, end_s - self._waited_s)
+        took_s = time.monotonic() - now_s
+        self._writing_s += took_s
+        self._budget.charge(budget_clock_s, min(took_s, budget_s))
         return data
 
 

@@ -7,9 +7,10 @@ Each process adds spans to the trace of a request, and propagates the trace with
 import atexit
 import re
 import sys
-from collections import OrderedDict
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
+
+from cachetools import FIFOCache
 
 from prism_contract.errors import StartupError
 from prism_contract.numerals import parse_integer
@@ -26,8 +27,8 @@ _NO_SPAN: Final = nullcontext()
 _tracer: "Tracer | None" = None
 #: The service name of this program, and the processor that exports its spans.
 _exporter: "tuple[str, BatchSpanProcessor] | None" = None
-#: Sandbox id → span from which it was created, oldest first.
-_parent_spans: OrderedDict[str, str] = OrderedDict()
+#: Sandbox id → span from which it was created.
+_parent_spans: FIFOCache[str, str] = FIFOCache(_PARENT_SPANS_MAX)
 
 
 def configure(endpoint: str, service: str) -> None:
@@ -131,7 +132,7 @@ def span(name: str) -> AbstractContextManager[object]:
 
 def sandbox_span(name: str, sandbox_id: str) -> AbstractContextManager[object]:
     """Return a context manager that records a child of the span stored by `remember`, if any."""
-    parent = _parent_spans.get(sandbox_id, "") if _parent_spans else ""
+    parent = _parent_spans.get(sandbox_id, "")
     if _tracer is None or not parent:
         return _NO_SPAN
     attributes = {"prism.sandbox": sandbox_id}
@@ -154,10 +155,8 @@ def remember(sandbox_id: str, parent: str = "") -> None:
     """Store the span in which a sandbox is created: `parent`, or else the current span."""
     if _tracer is not None and (parent := parent or current()):
         _parent_spans[sandbox_id] = parent
-        if len(_parent_spans) > _PARENT_SPANS_MAX:
-            _parent_spans.popitem(last=False)
 
 
 def forget(sandbox_id: str) -> str:
     """Remove and return the span that `remember` stored for a sandbox; empty if there is none."""
-    return _parent_spans.pop(sandbox_id, "") if _parent_spans else ""
+    return _parent_spans.pop(sandbox_id, "")

@@ -4,13 +4,14 @@ import asyncio
 import math
 import re
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
+from cachetools import LRUCache
 from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -74,8 +75,9 @@ class Cluster:
         self._request_count = 0
         self.own = Connection(config)
         self._config = config
-        self._clients: OrderedDict[str, Connection] = OrderedDict()
-        self._projects: OrderedDict[str, Connection] = OrderedDict()
+        #: Calls in progress keep the channel of an evicted connection open until they have ended.
+        self._clients: LRUCache[str, Connection] = LRUCache(_CLIENTS_MAX)
+        self._projects: LRUCache[str, Connection] = LRUCache(_CLIENTS_MAX)
         self._needs_tokens = True
         #: Monotonic time at which the cluster was asked whether it needs tokens.
         self._asked_s = float("-inf")
@@ -240,14 +242,10 @@ async def may_run_programs(connection: Connection) -> bool:
 
 
 def _cached_connection(
-    connections: OrderedDict[str, Connection], key: str, config: ClientConfig
+    connections: LRUCache[str, Connection], key: str, config: ClientConfig
 ) -> Connection:
-    """Return a cached connection. If there are too many, evict the least recently used one."""
-    connection = connections.pop(key, None) or Connection(config)
-    connections[key] = connection
-    if len(connections) > _CLIENTS_MAX:
-        # Calls in progress keep the channel open until they have ended.
-        connections.popitem(last=False)
+    if (connection := connections.get(key)) is None:
+        connection = connections[key] = Connection(config)
     return connection
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 import grpc.aio
+from cachetools import LRUCache
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_contract.errors import NodeLockedOutError, NodeUnreachableError
@@ -46,8 +47,7 @@ class PeerCheck:
     def __init__(self, ask: AskLeader, clock: Callable[[], float] = time.monotonic) -> None:
         self._ask = ask
         self._clock = clock
-        #: An LRU cache: the most recently used entry is last.
-        self._peers: dict[tuple[str, ...], _Peer] = {}
+        self._peers: LRUCache[tuple[str, ...], _Peer] = LRUCache(_PEERS_MAX)
 
     async def require(self, names: Sequence[str], admission: str) -> None:
         """Check that the cluster admits a certificate with these node names and this admission.
@@ -57,9 +57,7 @@ class PeerCheck:
             NodeUnreachableError: The leader has never answered for this certificate.
         """
         key = (admission, *names)
-        peer = self._peers[key] = self._peers.pop(key, _Peer())
-        if len(self._peers) > _PEERS_MAX:
-            del self._peers[next(iter(self._peers))]
+        peer = self._peers.setdefault(key, _Peer())
         # Concurrent calls share one request. Otherwise their timeouts would add up.
         must_ask = peer.is_admitted is None and not peer.lock.locked()
         async with peer.lock:

@@ -5,6 +5,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from cachetools import FIFOCache
 from prism.agent.v1 import steps_pb2
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError
@@ -74,8 +75,8 @@ class StepOpener:
         self._images = images
         self._layers = snapshots.layers
         self.trees = StepTrees(self._layers.levels)
-        #: By the id of a log and a step. The latest is last.
-        self._checkpoints: dict[tuple[str, Entry], Checkpoint] = {}
+        #: By the id of a log and a step.
+        self._checkpoints: FIFOCache[tuple[str, Entry], Checkpoint] = FIFOCache(_REMEMBERED_MAX)
 
     async def open(
         self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]
@@ -88,8 +89,6 @@ class StepOpener:
             below = await in_thread(log, steps.read_checkpoint, log, needed[0])
         image = await self.get_below(wanted, below, hold)
         self._checkpoints[log.id, needed[0]] = below
-        if len(self._checkpoints) > _REMEMBERED_MAX:
-            del self._checkpoints[next(iter(self._checkpoints))]
         return Step(log, needed, below), image
 
     async def find(self, log: LogReader, wanted: steps_pb2.StepFiles) -> list[Entry]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 from prism.agent.v1 import steps_pb2
 from prism.image.v1 import image_pb2
@@ -66,8 +67,8 @@ class StepSnapshots:
         self._claims = Claims()
         #: By the name of a partial snapshot.
         self._sources: dict[str, StepSource] = {}
-        #: By the id of a log and a step: the layers with its files. The latest is last.
-        self._saved: dict[tuple[str, Entry], tuple[str, ...]] = {}
+        #: By the id of a log and a step: the layers with its files.
+        self._saved: FIFOCache[tuple[str, Entry], tuple[str, ...]] = FIFOCache(_REMEMBERED_MAX)
         store.layers.is_in_log = self._is_in_log
 
     async def make(
@@ -151,8 +152,6 @@ class StepSnapshots:
                 self._saved.pop((step.log.id, each), None)
             raise
         self._saved[step.log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
-        if len(self._saved) > _REMEMBERED_MAX:
-            del self._saved[next(iter(self._saved))]
         return saved, tables
 
     def _is_in_log(self, blobs: Sequence[str], log_id: str) -> bool:

@@ -7,7 +7,6 @@ node. When the lease expires, the agent freezes the sandboxes that the leader ma
 
 import asyncio
 import logging
-import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
@@ -42,6 +41,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_contract import __version__
 from prism_contract import limits as common_limits
 from prism_contract.addresses import parse_address
+from prism_contract.backoff import Backoff
 from prism_contract.errors import NodeLockedOutError, PrismError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import CHANNEL_OPTIONS, open_channel
@@ -183,23 +183,18 @@ class Session:
                 await run_in_thread(self._data.home.advance)
 
     async def _connect_forever(self) -> None:
-        attempt = 0
+        # Much jitter keeps agents from all connecting to a restarted leader at once.
+        backoff = Backoff(jitter=0.5)
         while True:
             raise_if_cancelled()
             address = self._candidates.pop(0) if self._candidates else ""
             if not address:
                 self._candidates = self._all_addresses()
-                delay_s = min(
-                    common_limits.RECONNECT_MIN_S * 2 ** min(attempt, 10),
-                    common_limits.RECONNECT_MAX_S,
-                )
-                attempt += 1
-                # The jitter keeps agents from all connecting to a restarted leader at once.
-                await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # noqa: S311
+                await asyncio.sleep(backoff.next_s())
                 continue
             began_s = time.monotonic()
             if await self._connect(address):
-                attempt = 0
+                backoff.reset()
                 await asyncio.sleep(began_s + _SESSION_GAP_S - time.monotonic())
 
     def _all_addresses(self, *first: str) -> list[str]:

@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from prism_agent.linux.cgroup_counters import CgroupCounters
 from prism_agent.linux.process import open_pidfd
+from prism_contract.backoff import Backoff
 
 #: The kernel's default for a new cgroup.
 CPU_PERIOD_US: Final = 100_000
@@ -313,7 +314,8 @@ class CgroupsBase(ABC):
     def kill(self, name: str) -> None:
         """Kill until the cgroup is empty; the next round finds processes that forked meanwhile."""
         deadline_s = time.monotonic() + _KILL_TIMEOUT_S
-        interval_s = _KILL_INTERVAL_S
+        # The last process ends only after the kernel has unmounted the sandbox's disk.
+        backoff = Backoff(_KILL_INTERVAL_S, _KILL_INTERVAL_MAX_S, jitter=0)
         self._prevent_forks(name)
         while pids := self.pids(name):
             self._kill_processes(name, pids)
@@ -322,9 +324,7 @@ class CgroupsBase(ABC):
             self.thaw(name)
             if time.monotonic() > deadline_s:
                 raise OSError(errno.EBUSY, f"processes {sorted(pids)[:10]} do not end")
-            time.sleep(interval_s)
-            # The last process ends only after the kernel has unmounted the sandbox's disk.
-            interval_s = min(2 * interval_s, _KILL_INTERVAL_MAX_S)
+            time.sleep(backoff.next_s())
 
     def _kill_processes(self, name: str, pids: Iterable[int]) -> None:
         """Send SIGKILL to processes of a cgroup, unless they have ended."""
@@ -363,10 +363,10 @@ class CgroupsBase(ABC):
         if file is None or not file.exists():
             raise OSError(errno.EOPNOTSUPP, "the sandbox's cgroup has no freezer")
         deadline_s = time.monotonic() + _FREEZE_TIMEOUT_S
-        attempt_s = _FREEZE_ATTEMPT_S
+        backoff = Backoff(_FREEZE_ATTEMPT_S, _FREEZE_TIMEOUT_S, jitter=0)
         while True:
             write_text(file, self._freezer_states[0])
-            if self._wait_frozen(name, min(deadline_s, time.monotonic() + attempt_s)):
+            if self._wait_frozen(name, min(deadline_s, time.monotonic() + backoff.next_s())):
                 return
             # Version 1 can miss a process that is just being forked, and then never reports
             # "frozen". Thaw and try again.
@@ -374,7 +374,6 @@ class CgroupsBase(ABC):
             if time.monotonic() > deadline_s:
                 raise OSError(errno.ETIMEDOUT, "the sandbox's processes do not freeze")
             time.sleep(0.005)
-            attempt_s *= 2
 
     def _wait_frozen(self, name: str, deadline_s: float) -> bool:
         while not self._is_frozen(name):

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import re
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
@@ -15,6 +14,7 @@ import dns.nameserver
 import dns.rcode
 import dns.rdatatype
 import dns.resolver
+from cachetools import FIFOCache
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network.connection_log import DnsLog
@@ -23,6 +23,7 @@ from prism_agent.network.policy import MODEL_ADDRESS, MODEL_GROUP, PROXY_ADDRESS
 from prism_agent.network.reasons import address_option, name_option, rule_of_name
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address, is_public
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -115,12 +116,9 @@ class DnsResponder:
         self._resolver = resolver
         #: Lookups in progress. Further queries with the same question wait for the same result.
         self._lookups: dict[_Question, asyncio.Future[_Result]] = {}
-        #: A token bucket: the lookups that may start now.
-        self._tokens = _LOOKUP_RATE[1]
-        #: The monotonic time at which the bucket was last refilled.
-        self._counted_s = time.monotonic()
+        self._lookup_rate = TokenBucket(*_LOOKUP_RATE)
         #: Addresses by question, and when they expire.
-        self._cache: OrderedDict[_Question, tuple[list[Address], float]] = OrderedDict()
+        self._cache: FIFOCache[_Question, tuple[list[Address], float]] = FIFOCache(_CACHE_MAX)
 
     async def resolve(self, host: str) -> list[Address]:
         """Return the addresses of a host, and open the firewall for the proxy to reach them."""
@@ -190,13 +188,9 @@ class DnsResponder:
             # The cancellation of one waiting query must not cancel the future for the others.
             return await asyncio.shield(in_progress)
         result: _Result = dns.rcode.SERVFAIL, [], 0
-        rate, burst = _LOOKUP_RATE
-        self._tokens = min(burst, self._tokens + (now_s - self._counted_s) * rate)
-        self._counted_s = now_s
-        if len(self._lookups) >= _LOOKUPS_MAX or self._tokens < 1:
+        if len(self._lookups) >= _LOOKUPS_MAX or not self._lookup_rate.take(now_s):
             self._log_refusal(question[0], detail="the sandbox looks up too many names")
             return result
-        self._tokens -= 1
         lookup = self._lookups[question] = asyncio.get_running_loop().create_future()
         try:
             result = await self._try_resolve(question, groups)
@@ -253,9 +247,6 @@ class DnsResponder:
 
     def _remember(self, question: _Question, addresses: list[Address], ttl_s: float) -> None:
         self._cache[question] = (addresses, time.monotonic() + ttl_s)
-        self._cache.move_to_end(question)
-        while len(self._cache) > _CACHE_MAX:
-            self._cache.popitem(last=False)
 
 
 def _address_of(record: Any) -> Address | None:

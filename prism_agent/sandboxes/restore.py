@@ -35,6 +35,7 @@ from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.pull import despite_outages
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.storage.record import Record
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.threads import run_in_thread
 from prism_daemon_base import tracing
@@ -144,7 +145,7 @@ class RestoreHandler:
         runtime = state.runtimes.get(record.runtime)
         with tracing.sandbox_span("discard files", record.sandbox_id):
             await self._disconnect(handle)
-            retry_s = limits.DELETE_RETRY_S
+            backoff = Backoff(limits.DELETE_RETRY_S, limits.DELETE_RETRY_MAX_S)
             while True:
                 try:
                     # After a crash of the machine, no older record may expect the old disk.
@@ -157,8 +158,7 @@ class RestoreHandler:
                     break
                 except OSError as error:
                     log_warning("cannot discard the files of a sandbox yet", record, error)
-                    await asyncio.sleep(retry_s)
-                    retry_s = min(2 * retry_s, limits.DELETE_RETRY_MAX_S)
+                    await asyncio.sleep(backoff.next_s())
         handle.execs.is_saved = False
         if (history := self._histories.find(record.sandbox_id)) is not None:
             await history.writer.is_idle.wait()

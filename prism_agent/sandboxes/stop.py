@@ -19,6 +19,7 @@ from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
+from prism_contract.backoff import Backoff
 from prism_contract.limits import GRACE_S_DEFAULT
 from prism_contract.threads import run_in_thread
 
@@ -104,7 +105,7 @@ class StopHandler:
             # A stopped sandbox pays for its disk, which can be measured only while it runs.
             usage.count_now(state, handle)
         lists_losses = history is not None and (history.writer.is_leaving or not delete)
-        retry_s = limits.DELETE_RETRY_S
+        backoff = Backoff(limits.DELETE_RETRY_S, limits.DELETE_RETRY_MAX_S)
         while True:
             try:
                 await self._terminate(handle, grace, lists_losses=lists_losses)
@@ -129,8 +130,7 @@ class StopHandler:
                 break
             except OSError as error:
                 log_warning("cannot end a sandbox yet", handle.record, error)
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, limits.DELETE_RETRY_MAX_S)
+                await asyncio.sleep(backoff.next_s())
         handle.grace = None
         if delete:
             self._finish_delete(handle)

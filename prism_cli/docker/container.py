@@ -30,6 +30,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.options import to_duration
 from prism_client.aio.streams.execs import ExecStream
+from prism_contract.backoff import Backoff
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import (
     InvalidArgumentError,
@@ -155,7 +156,7 @@ class Container:
         self._copies = 0
         #: The timeout of a pending wait for the sandbox. `remove` expires it to cancel the wait.
         self._wait_timeout: asyncio.Timeout | None = None
-        self._restart_delay_s = 0.0
+        self._restart_backoff = Backoff(_RESTART_MIN_S, _RESTART_MAX_S, jitter=0)
         #: The message for the next exec, if a recovery has ended or restarted the command.
         self._unreported_loss: str | None = None
         #: Archives to write once the sandbox exists, each with the owner for its files.
@@ -355,7 +356,7 @@ class Container:
             self._is_stopped = False
             self._unreported_loss = None  # this client expects a new run
             self.restarts = 0
-            self._restart_delay_s = 0.0
+            self._restart_backoff.reset()
             try:
                 await self._start()
             except (PrismError, OSError) as error:
@@ -533,10 +534,9 @@ class Container:
         return will_restart
 
     async def _restart(self) -> None:
-        resets_backoff = self.end_ns - self.start_ns > _RESTART_RESET_S * 1e9
-        doubled_s = 0.0 if resets_backoff else min(2 * self._restart_delay_s, _RESTART_MAX_S)
-        self._restart_delay_s = max(doubled_s, _RESTART_MIN_S)
-        await asyncio.sleep(self._restart_delay_s)
+        if self.end_ns - self.start_ns > _RESTART_RESET_S * 1e9:
+            self._restart_backoff.reset()
+        await asyncio.sleep(self._restart_backoff.next_s())
         async with self._lock:
             if self.status != "restarting":
                 return

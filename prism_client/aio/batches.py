@@ -16,11 +16,11 @@ from prism_client.aio.watching import READY, report_refusals, starts_now, wait_f
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
 from prism_client.failures import (
-    Backoff,
     Deadline,
     error_of,
     may_have_had_effect,
 )
+from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.reasons import has_trait
@@ -161,7 +161,7 @@ class Batch(Generic[Request]):
                 retry_after_s = error.retry_after_s or 0.0
                 errors = dict.fromkeys(remaining, error)
             if len(errors) < len(remaining):
-                backoff = Backoff()
+                backoff.reset()
                 deadline = Deadline(self._timeout_s)
             delay_s = max(backoff.next_s(), retry_after_s)
             can_wait = delay_s <= deadline.left_s

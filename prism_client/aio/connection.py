@@ -30,7 +30,6 @@ from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import (
     NOT_CONNECTED,
-    Backoff,
     Deadline,
     explain,
     from_node,
@@ -44,6 +43,7 @@ from prism_client.forks import use_grpc
 from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_contract import limits
 from prism_contract.addresses import is_local
+from prism_contract.backoff import Backoff
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.direct import METHODS, NO_GRANT
 from prism_contract.errors import (

@@ -20,6 +20,7 @@ from prism_client.errors import ClientError
 from prism_client.failures import Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.addresses import Address
+from prism_contract.backoff import Backoff
 from prism_contract.errors import (
     InvalidArgumentError,
     NodeUnreachableError,
@@ -269,12 +270,11 @@ class PortForwarder:
     async def wait_for_program(self, port: int, timeout_s: float) -> bool:
         """Wait until a program in the sandbox listens on a port. Return False on a timeout."""
         deadline = Deadline(timeout_s)
-        delay_s = _PROBE_MIN_S
+        backoff = Backoff(_PROBE_MIN_S, _PROBE_MAX_S, jitter=0)
         while deadline.left_s:
             if await self.is_open(port):
                 return True
-            await asyncio.sleep(min(delay_s, deadline.left_s))
-            delay_s = min(2 * delay_s, _PROBE_MAX_S)
+            await asyncio.sleep(min(backoff.next_s(), deadline.left_s))
         return False
 
     def _report(self, port: int, error: PrismError) -> None:

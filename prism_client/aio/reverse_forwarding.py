@@ -17,9 +17,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, is_background
 from prism_client.aio.forwarding import PortForwarder, PortStream, forward_to_address
 from prism_client.compat import TaskGroup
-from prism_client.failures import Backoff, Deadline, retry_delay_s
+from prism_client.failures import Deadline, retry_delay_s
 from prism_client.ports import check_port
 from prism_contract.addresses import Address
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.reasons import REPEAT, has_trait
 from prism_contract.rpc.status import RemoteError
@@ -130,7 +131,7 @@ class ReverseForwarder:
                     return error
             if self._recoveries >= 0:
                 self._recoveries = -1
-                backoff = Backoff()
+                backoff.reset()
             await asyncio.sleep(backoff.next_s())
 
     async def _listen(self, group: TaskGroup) -> None:

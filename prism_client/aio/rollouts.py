@@ -11,6 +11,7 @@ from prism_client.aio.histories import AsyncHistories
 from prism_client.aio.lifecycle import delete_quietly
 from prism_client.aio.options import SandboxOptions, check_texts
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_contract.backoff import backoff_delay
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.reasons import has_trait
@@ -83,7 +84,7 @@ class Scoring:
                 logger.warning("Prism: trying again in a new sandbox: %s", error)
                 more = {"name": ""}  # the old sandbox keeps its name until its node has removed it
                 if sandbox is None:  # a start can fail at once, such as while a node is away
-                    await asyncio.sleep(min(2 ** len(faults), _PAUSE_MAX_S))
+                    await asyncio.sleep(backoff_delay(len(faults), 1, _PAUSE_MAX_S))
             else:
                 await self._store(sandbox, {"reward": reward})
                 return reward

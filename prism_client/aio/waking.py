@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_until
 from prism_client.ports import wakes
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.names import NO_WAKE
 from prism_contract.reasons import has_trait
@@ -93,8 +94,9 @@ async def open_when_ready(connect: Callable[[], Awaitable[_Opened]]) -> _Opened:
         PrismError: The program does not listen in time.
     """
     deadline_s = asyncio.get_running_loop().time() + _WAKE_TIMEOUT_S
-    delay_s = _PROBE_MIN_S
+    backoff = Backoff(_PROBE_MIN_S, _PROBE_MAX_S, jitter=0)
     while True:
+        delay_s = backoff.next_s()
         try:
             return await connect()
         except PrismError as error:
@@ -102,4 +104,3 @@ async def open_when_ready(connect: Callable[[], Awaitable[_Opened]]) -> _Opened:
             if is_late or error.reason not in ("PORT_CLOSED", "WRONG_STATE"):
                 raise
         await asyncio.sleep(delay_s)
-        delay_s = min(2 * delay_s, _PROBE_MAX_S)

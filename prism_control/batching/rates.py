@@ -5,13 +5,16 @@ new leader starts with full allowances.
 """
 
 import asyncio
+import math
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from prism_contract.errors import QuotaExceededError
 from prism_control.state.commands import Command, CreateGang, CreateSandbox
 from prism_control.state.machine import Machine
+from prism_daemon_base.token_bucket import TokenBucket
 
 #: Maximum retry hint. If more requests are refused than fit into this time, the last ones retry too
 #: early.
@@ -26,34 +29,26 @@ _CPU_SHARE: Final = 0.2
 _BURST_S: Final = 0.5
 
 
-class _TokenBucket:
+class _Allowance:
     """The creates that a project may start now (a token bucket with room for one second)."""
 
-    __slots__ = ("creates", "next_retry_s", "updated_s")
-
-    def __init__(self, now_s: float, per_second: int) -> None:
-        self.creates = float(per_second)
-        self.updated_s = now_s
+    def __init__(self, per_second: int) -> None:
+        self._bucket = TokenBucket(per_second, per_second)
         #: Time at which the next refused request should be sent again.
-        self.next_retry_s = now_s
+        self._next_retry_s = -math.inf
 
     def take(self, now_s: float, per_second: int, count: int) -> float:
         """Take some creates and return 0, or return the seconds after which to try again.
 
         A gang can take more tokens than the bucket has. Then the next request waits longer.
         """
-        earned = (now_s - self.updated_s) * per_second
-        self.creates = min(self.creates + earned, float(per_second))
-        self.updated_s = now_s
-        if self.creates >= 1:
-            self.creates -= count
+        self._bucket.rate_per_s = self._bucket.size = per_second  # the quota can change
+        if self._bucket.take(now_s, count):
             return 0.0
         # Refused requests come back one after the other, not all at once.
-        debt_s = -self.creates / per_second
-        retry_after_s = min(
-            max(self.next_retry_s - now_s, debt_s, 0) + 1 / per_second, _RETRY_MAX_S
-        )
-        self.next_retry_s = now_s + retry_after_s
+        wait_s = max(self._next_retry_s - now_s, self._bucket.debt_s(now_s))
+        retry_after_s = min(wait_s + 1 / per_second, _RETRY_MAX_S)
+        self._next_retry_s = now_s + retry_after_s
         return retry_after_s
 
 
@@ -71,7 +66,7 @@ class CreateRates:
         self._machine = machine
         self._now_s = now_s
         #: The allowance of each project that has a rate limit.
-        self._allowances: dict[str, _TokenBucket] = {}
+        self._allowances: dict[str, _Allowance] = {}
 
     def __len__(self) -> int:
         """Return the number of projects whose creates are counted."""
@@ -101,7 +96,7 @@ class CreateRates:
         allowance = self._allowances.get(project)
         if allowance is None:
             self._forget_unlimited()
-            allowance = self._allowances[project] = _TokenBucket(now_s, per_second)
+            allowance = self._allowances[project] = _Allowance(per_second)
         retry_after_s = allowance.take(now_s, per_second, count)
         if retry_after_s:
             raise QuotaExceededError(
@@ -130,8 +125,8 @@ class WatchRates:
         self._now_s = now_s
         self._sleep = sleep
         self._is_shared = is_shared
-        #: For each project: the time until which it has used up its share of CPU time.
-        self._free_s: dict[str, float] = {}
+        #: By project: the CPU time that it may use.
+        self._buckets = defaultdict[str, TokenBucket](lambda: TokenBucket(_CPU_SHARE, _BURST_S))
 
     async def spend(self, project: str | None, messages: int) -> None:
         """Wait until a project may use more CPU time.
@@ -144,8 +139,7 @@ class WatchRates:
         if project is None or not (project or self._is_shared()):
             return
         now_s = self._now_s()
-        burst_s = _BURST_S / _CPU_SHARE
-        used_s = (_CHECK_S + messages * _MESSAGE_S) / _CPU_SHARE
-        free_s = self._free_s[project] = max(self._free_s.get(project, 0), now_s - burst_s) + used_s
-        if free_s > now_s:
-            await self._sleep(free_s - now_s)
+        bucket = self._buckets[project]
+        bucket.charge(now_s, _CHECK_S + messages * _MESSAGE_S)
+        if debt_s := bucket.debt_s(now_s):
+            await self._sleep(debt_s)

@@ -16,6 +16,7 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1.image_pb2 import ListImagesRequest
 from prism.snapshot.v1.snapshot_pb2 import ListSnapshotsRequest
 
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT
 from prism_control.calls.agent_calls import (
@@ -204,9 +205,9 @@ class Collector:
     # ── the object store ──
 
     async def _sweep_store(self) -> None:
-        pause_s = _STORE_MIN_S
+        backoff = Backoff(_STORE_MIN_S, _STORE_MAX_S, jitter=0)
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff.next_s())
             async with asyncio.TaskGroup() as group:
                 tasks = {
                     each.name: group.create_task(self._remove(each, node))
@@ -214,8 +215,8 @@ class Collector:
                 }
             removed = [name for name, task in tasks.items() if task.result()]
             await self._propose(ForgetFolders, removed)
-            has_failed = bool(tasks) and not removed
-            pause_s = min(2 * pause_s, _STORE_MAX_S) if has_failed else _STORE_MIN_S
+            if removed or not tasks:
+                backoff.reset()
 
     def _choose_garbage_folders(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""

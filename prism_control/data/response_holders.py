@@ -7,6 +7,7 @@ download each response again, unless a node finds it on its own disk (docs/adr/0
 import random
 from typing import Final, NamedTuple
 
+from cachetools import LRUCache
 from prism.agent.v1 import downloads_pb2 as pb
 
 from prism_control.state.machine import Machine
@@ -32,7 +33,7 @@ class ResponseHolders:
 
     def __init__(self) -> None:
         #: By scope and key.
-        self._holders: dict[tuple[str, str], list[_Holder]] = {}
+        self._holders: LRUCache[tuple[str, str], list[_Holder]] = LRUCache(_ANSWERS_MAX)
 
     def find(
         self, machine: Machine, node: NodeRow, scope: str, request: pb.FindAnswerRequest
@@ -40,7 +41,7 @@ class ResponseHolders:
         """Return a source of a response, if there is one, and add `node` to its holders."""
         response = pb.FindAnswerResponse()
         key = scope, request.key[:_KEY_LENGTH_MAX]
-        holders = self._holders.pop(key, [])
+        holders = self._holders.get(key, [])
         # Forget all holders: each of them may have read the response from the failed node, or may
         # have been its source.
         if any(each.ticket == request.failed_ticket for each in holders):
@@ -55,8 +56,6 @@ class ResponseHolders:
             response.source.is_certified = source.is_certified
         new_holder = _Holder(node.id, request.ticket[:_KEY_LENGTH_MAX])
         self._holders[key] = [*holders[1 - _HOLDERS_MAX :], new_holder]
-        if len(self._holders) > _ANSWERS_MAX:
-            del self._holders[next(iter(self._holders))]
         return response
 
 

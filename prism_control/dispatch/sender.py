@@ -15,7 +15,6 @@ from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.session import (
     LeaderContext,
     Session,
-    TokenBucket,
     Write,
     pause,
 )
@@ -29,9 +28,14 @@ from prism_control.scheduler.assignments import needs_spec
 from prism_control.state.model import SandboxRow
 from prism_control.state.secrets import RegistryLogin
 from prism_daemon_base import tracing
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
+#: The sender does not pause between messages while the total for all agents stays below this rate.
+_UNPACED_MESSAGES_PER_S: Final = 200.0
+#: Size of the token bucket: messages that can leave without a pause after a quiet time.
+_UNPACED_MESSAGES_BURST: Final = 64.0
 #: Pause after a message of assignments, so that later ones share the next message.
 _PAUSE_S: Final = 0.005
 #: The pause when messages to the agent follow each other without a break.
@@ -50,7 +54,7 @@ class Sender:
         self._admission = admission
         self._metrics = metrics
         self._cipher = cipher
-        self._unpaced = TokenBucket()
+        self._unpaced = TokenBucket(_UNPACED_MESSAGES_PER_S, _UNPACED_MESSAGES_BURST)
 
     async def run(self, context: LeaderContext, session: Session, write: Write) -> None:
         """Send the complete list of assignments first, and then each change.

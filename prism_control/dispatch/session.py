@@ -18,11 +18,8 @@ from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
 from prism_control.state.results import Result
 from prism_daemon_base.notifier import Notifier
+from prism_daemon_base.token_bucket import TokenBucket
 
-#: The sender does not pause between messages while the total for all agents stays below this rate.
-_UNPACED_MESSAGES_PER_S: Final = 200.0
-#: Size of the token bucket: messages that can leave without a pause after a quiet time.
-_UNPACED_MESSAGES_BURST: Final = 64.0
 #: The rate limit for one node: each message is charged this many seconds. The limit is far above
 #: the needs of an agent, and still costs the leader only a small part of its time.
 _MESSAGE_S: Final = {"register": 0.2, "heartbeat": 0.02, "reports": 0.0005}
@@ -151,46 +148,28 @@ class LockedWriter:
             await self._write(response)
 
 
-class TokenBucket:
-    """Limits the messages that are sent without a pause, over all agents."""
-
-    def __init__(self) -> None:
-        self._tokens = _UNPACED_MESSAGES_BURST
-        self._updated_s = 0.0
-
-    def take(self, now_s: float) -> bool:
-        """Take a token; return False if there is none."""
-        earned = (now_s - self._updated_s) * _UNPACED_MESSAGES_PER_S
-        self._tokens = min(self._tokens + earned, _UNPACED_MESSAGES_BURST)
-        self._updated_s = now_s
-        if self._tokens < 1:
-            return False
-        self._tokens -= 1
-        return True
-
-
 class NodePace:
     """Limits how fast each node sends, so that none can keep the leader busy or flood the log."""
 
     def __init__(self) -> None:
-        #: By node name, so that a new session does not reset the limit: the loop time at which the
-        #: node's messages would have arrived at the allowed rate.
-        self._due_s: dict[str, float] = {}
+        #: By node name, so that a new session does not reset the limit. The latest sender is last.
+        self._buckets: dict[str, TokenBucket] = {}
 
     def wait_s(self, name: str) -> float:
         """Return how long a node must wait before its next message; 0 if it may send now."""
-        now_s = asyncio.get_running_loop().time()
-        return max(0.0, self._due_s.get(name, now_s) - now_s - _BURST_MAX_S)
+        bucket = self._buckets.get(name)
+        return bucket.debt_s(asyncio.get_running_loop().time()) if bucket else 0.0
 
     def count(self, name: str, kind: str, items: int, size: int) -> None:
         """Count a message, with the number of its reports or totals, and its size in bytes."""
         now_s = asyncio.get_running_loop().time()
-        begin_s = max(self._due_s.pop(name, now_s), now_s)
-        self._due_s[name] = begin_s + _MESSAGE_S[kind] + items * _ITEM_S + size * _BYTE_S
-        oldest = next(iter(self._due_s))
+        bucket = self._buckets.pop(name, TokenBucket(1, _BURST_MAX_S))
+        self._buckets[name] = bucket
+        bucket.charge(now_s, _MESSAGE_S[kind] + items * _ITEM_S + size * _BYTE_S)
+        oldest = next(iter(self._buckets))
         # Forget idle nodes, so that the table does not grow forever.
-        if self._due_s[oldest] < now_s:
-            del self._due_s[oldest]
+        if self._buckets[oldest].is_full(now_s):
+            del self._buckets[oldest]
 
 
 async def pause(session: Session, pause_s: float) -> None:

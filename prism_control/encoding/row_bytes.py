@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from cachetools import FIFOCache
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits
@@ -217,10 +218,8 @@ class WatchEventCache:
 
     def __init__(self, bytes_max: int = _EVENT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        #: Revision → encoded event, oldest first.
-        self._cached: dict[int, bytes] = {}
-        #: Sum of the events' lengths; at most `_bytes_max`.
-        self._size = 0
+        #: Revision → encoded event.
+        self._cached: FIFOCache[int, bytes] = FIFOCache(bytes_max, getsizeof=len)
 
     def encode(self, rows: Iterable[SandboxRow]) -> Iterator[bytes]:
         """Yield encoded WatchSandboxesResponses that contain as many rows as fit, in order.
@@ -245,8 +244,6 @@ class WatchEventCache:
         if event is None:
             revision = sandbox_pb2.WatchSandboxesResponse(revision=row.revision)
             event = encode_rows((row,), self._bytes_max)[0] + revision.SerializeToString()
-            self._cached[row.revision] = event
-            self._size += len(event)
-            while self._size > self._bytes_max:
-                self._size -= len(self._cached.pop(next(iter(self._cached))))
+            if len(event) <= self._bytes_max:
+                self._cached[row.revision] = event
         return event

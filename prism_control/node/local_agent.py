@@ -17,6 +17,7 @@ from typing import Final
 import psutil
 
 from prism_contract.addresses import Address, parse_address
+from prism_contract.backoff import Backoff
 from prism_contract.numerals import parse_integer
 from prism_control.node.agent_heartbeats import AgentHeartbeats
 from prism_control.node.machine_tokens import AGENT_TOKEN_FILE
@@ -67,7 +68,7 @@ class LocalAgent:
         """
         if not self._data_dir.exists():
             await has_token.wait()
-        pause_s = _PAUSE_MIN_S
+        backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S, jitter=0)
         while True:
             started_s = time.monotonic()
             try:
@@ -78,14 +79,14 @@ class LocalAgent:
             # After a stall, the next agent must renew the lease of the node in time.
             if self._has_stalled or time.monotonic() - started_s > _PAUSE_MAX_S:
                 self._has_stalled = False
-                pause_s = _PAUSE_MIN_S
+                backoff.reset()
+            pause_s = backoff.next_s()
             logger.warning(
                 "the local prism-agent has ended, and starts again in %.0f s; if this machine "
                 "is not to run sandboxes, use --agent=false",
                 pause_s,
             )
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
     async def _run_once(self, heartbeats: AgentHeartbeats) -> None:
         """Start or adopt the agent, and return when it has ended."""

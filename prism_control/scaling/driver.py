@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_contract.backoff import Backoff, backoff_delay
 from prism_contract.errors import PrismError
 from prism_control.scaling.policy import Scaler
 from prism_control.scaling.provider import ExistingMachines, Providers
@@ -79,8 +80,8 @@ class NodeGroups:
         self._scaler = Scaler(random.Random().random, providers.cost_max)  # noqa: S311 - for names
         #: Groups whose provider does not work. They get no new machines.
         self._failing: set[str] = set()
-        #: By machine: the pause after its next start, and the earliest time for that start.
-        self._starts: dict[str, tuple[float, float]] = {}
+        #: By machine: how often it was started, and the earliest time for its next start.
+        self._starts: dict[str, tuple[int, float]] = {}
         #: By group: notified when a plan has changed its machines.
         self._planned = KeyedNotifier()
 
@@ -145,7 +146,7 @@ class NodeGroups:
 
     async def _reconcile_loop(self, name: str) -> None:
         """Keep reconciling the provider's machines of a group with the desired machines."""
-        backoff_s = _BACKOFF_S
+        backoff = Backoff(_BACKOFF_S, _BACKOFF_S_MAX, jitter=0)
         list_s = 0.0
         while True:
             group = next(
@@ -167,10 +168,12 @@ class NodeGroups:
                     await self._change(ChangeInstances(problems=((name, problem or ""),)))
                 if problem:
                     logger.warning("a node group has a problem: %s: %s", name, problem)
-                    is_failing = name in self._failing
-                    pause_s = backoff_s if is_failing else min(backoff_s, _LIST_S_MAX)
+                    pause_s = backoff.next_s()
+                    if name not in self._failing:
+                        pause_s = min(pause_s, _LIST_S_MAX)
                     await self._back_off(group, pause_s)
-                backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX) if problem else _BACKOFF_S
+                else:
+                    backoff.reset()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_PLAN_S):
                     await self._planned.wait(name)
@@ -207,10 +210,11 @@ class NodeGroups:
 
     def _may_start(self, name: str) -> bool:
         """Whether to start a machine now. Repeated starts of one machine back off."""
-        pause_s, retry_at_s = self._starts.get(name, (_BACKOFF_S, 0.0))
+        count, retry_at_s = self._starts.get(name, (0, 0.0))
         if time.monotonic() < retry_at_s:
             return False
-        self._starts[name] = min(2 * pause_s, _BACKOFF_S_MAX), time.monotonic() + pause_s
+        pause_s = backoff_delay(count, _BACKOFF_S, _BACKOFF_S_MAX)
+        self._starts[name] = count + 1, time.monotonic() + pause_s
         return True
 
     def _warn_of_data_loss(self, names: Iterable[str]) -> None:

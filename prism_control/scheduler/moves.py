@@ -7,6 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
+from cachetools import FIFOCache
+
+from prism_contract.backoff import backoff_delay
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
@@ -209,8 +212,8 @@ class MovePlanner:
         #: By the id of a node from which nothing could move: when it is examined again.
         self._skip_until_ms: dict[str, int] = {}
         self._short_of_space: Collection[str] = ()
-        #: By the data to move and the id of the target node. The most recent failure is last.
-        self._failures: dict[tuple[_MoveKey, str], _Failure] = {}
+        #: By the data to move and the id of the target node.
+        self._failures: FIFOCache[tuple[_MoveKey, str], _Failure] = FIFOCache(_FAILURES_MAX)
 
     def plan(
         self,
@@ -317,10 +320,8 @@ class MovePlanner:
         key = (move.sandbox_ids, move.volumes), move.target_id
         count = self._failures.pop(key, _Failure()).attempts
         if problem:
-            pause_ms = min(_RETRY_MIN_MS << min(count, 20), _RETRY_MAX_MS)
+            pause_ms = backoff_delay(count, _RETRY_MIN_MS, _RETRY_MAX_MS)
             self._failures[key] = _Failure(count + 1, now_ms + pause_ms, problem)
-        if len(self._failures) > _FAILURES_MAX:
-            del self._failures[next(iter(self._failures))]
 
     def progress(self, machine: Machine, node_ids: Collection[str]) -> dict[str, MoveProgress]:
         """Return the progress of emptying each of these nodes, by node id."""

@@ -13,6 +13,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from prism_contract.backoff import backoff_delay
 from prism_control.scheduler.views import NodeView, QueueEntry, Shape
 from prism_control.state.commands import Explanation
 from prism_control.state.model import NO_SUITABLE_NODE, PlacementRefusal
@@ -110,7 +111,7 @@ class ShapeQueue:
         self.parked = True
         if self.waits_since_ms is None:
             self.waits_since_ms = now_ms
-        self.retry_ms = now_ms + min(_RETRY_MS_MIN << min(self.attempts, 10), _RETRY_MS_MAX)
+        self.retry_ms = now_ms + backoff_delay(self.attempts, _RETRY_MS_MIN, _RETRY_MS_MAX)
         self.attempts += 1
 
     def block_by_hold(self, now_ms: int, shapes: int) -> None:

@@ -18,6 +18,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
+from prism_contract.backoff import backoff_delay
 from prism_control.scheduler.claims import Claims
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.gangs import GangMembers
@@ -354,8 +355,9 @@ class Preemptor:
                 if not choices:
                     failures += 1
                     samples = max(1, math.ceil(len(cluster.nodes) / _NODES_MAX))
-                    delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures // samples, 10)
-                    queue.preempt_ms = now_ms + min(delay_ms, _PREEMPT_RETRY_MS_MAX)
+                    rounds = queue.preempt_failures // samples
+                    delay_ms = backoff_delay(rounds, _PREEMPT_RETRY_MS, _PREEMPT_RETRY_MS_MAX)
+                    queue.preempt_ms = now_ms + delay_ms
                     queue.preempt_failures += 1
                     break
                 queue.preempt_failures = 0

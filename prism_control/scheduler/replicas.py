@@ -9,6 +9,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from prism_contract.backoff import backoff_delay
 from prism_contract.downloads import owned_downloads, parse_version
 from prism_contract.limits import INVENTORY_OBJECTS_MAX
 from prism_control.state.catalogue import Catalogue
@@ -285,7 +286,8 @@ class ReplicaPlanner:
         # Back off after a success too: if the node never reports its replica, another node gets the
         # next task.
         pauses = self._backoffs.setdefault(task.gap, {})
-        pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
+        last_ms, _ = pauses.get(task.node_id, (0, 0))
+        pause_ms = backoff_delay(1, last_ms, _RETRY_MAX_MS) or _RETRY_MIN_MS
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
         is_failing = not succeeded and sum(it for it, _ in pauses.values()) >= _FAILING_MS
         if is_failing and task.gap in self._widened and len(self._widened) >= _WIDENED_MAX:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +15,7 @@ import grpc.aio
 from prism.raft.v1 import raft_pb2
 
 from prism_contract import limits
+from prism_contract.backoff import Backoff
 from prism_contract.rpc.status import from_rpc_error
 from prism_control.raft import entry_codec
 from prism_control.raft.types import (
@@ -142,7 +142,7 @@ class PeerLink:
 
     async def run(self) -> None:
         """Connect, send messages, and reconnect after failures, until cancelled."""
-        backoff_s = limits.RECONNECT_MIN_S
+        backoff = Backoff(longest_s=_RECONNECT_MAX_S)
         while True:
             self._reconnect.clear()
             try:
@@ -158,12 +158,11 @@ class PeerLink:
                 self._reset()
             raise_if_cancelled()
             if was_connected:
-                backoff_s = limits.RECONNECT_MIN_S
+                backoff.reset()
                 self._disconnected(self._hello.receiver)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff_s * random.uniform(0.8, 1.2)):  # noqa: S311
+                async with asyncio.timeout(backoff.next_s()):
                     await self._reconnect.wait()
-            backoff_s = min(backoff_s * 2, _RECONNECT_MAX_S)
 
     async def _run_stream(self) -> None:
         stream = await open_stream(self.address, _EXCHANGE, RAFT_MESSAGE_BYTES_MAX)

@@ -15,6 +15,7 @@ import grpc
 import grpc.aio
 from prism.raft.v1 import raft_pb2, raft_pb2_grpc
 
+from prism_contract.backoff import Backoff
 from prism_contract.errors import DiskFullError, InvalidArgumentError
 from prism_contract.rpc import channels
 from prism_contract.rpc.status import from_rpc_error
@@ -110,13 +111,12 @@ async def send_snapshot(
 
 async def _send(transfer: _Transfer, address: str) -> bool:
     index = transfer.identity.index
-    pause_s = _PAUSE_S
+    backoff = Backoff(_PAUSE_S, _PAUSE_MAX_S, jitter=0)
     async with channels.open_channel(address) as channel:
         stub = raft_pb2_grpc.RaftServiceStub(channel)
         for attempt in range(_ATTEMPTS):
             if attempt:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+                await asyncio.sleep(backoff.next_s())
             try:
                 offset = await _get_offset(stub, transfer)
                 transfer.metrics.resumed_bytes.inc(offset)

@@ -12,6 +12,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from prism_contract.backoff import Backoff
 from prism_contract.limits import MIB
 from prism_contract.rpc import tls
 from prism_daemon_base.grpc_server.relay import frames
@@ -124,7 +125,7 @@ class Workers:
         )
 
     async def _keep_running(self) -> None:
-        pause_s = _PAUSE_MIN_S
+        backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
         while not self._is_stopping:
             began_s = time.monotonic()
             try:
@@ -134,11 +135,11 @@ class Workers:
             if self._is_stopping:
                 return
             if time.monotonic() > began_s + _PAUSE_MAX_S:
-                pause_s = _PAUSE_MIN_S
+                backoff.reset()
+            pause_s = backoff.next_s()
             self._losses.inc()
             logger.warning("a worker of the API %s; another one starts in %.1f s", why, pause_s)
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
     async def _run_once(self) -> str:
         """Run a worker, and return how it has ended."""

@@ -1,9 +1,9 @@
 """Caches the records of sandboxes, and protects the ports of private sandboxes."""
 
 import time
-from collections import OrderedDict
 from typing import Final
 
+from cachetools import LRUCache
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
@@ -41,7 +41,9 @@ class SandboxGuard:
         self._keys = keys
         #: The records, with the monotonic time at which they were read. A request that names the
         #: wrong project must not affect others, so the cache key includes the project's connection.
-        self._records: OrderedDict[tuple[Connection, str], tuple[float, Record]] = OrderedDict()
+        self._records: LRUCache[tuple[Connection, str], tuple[float, Record]] = LRUCache(
+            _RECORDS_MAX
+        )
         self._reading: SharedCalls[tuple[float, Record]] = SharedCalls()
 
     async def record(
@@ -61,10 +63,7 @@ class SandboxGuard:
             _DEFAULTS_TTL_S if has_token and record.is_e2b else _RECORD_TTL_S
         ):
             read_s, record = await self._reading.run(key, lambda: self._read(*key))
-        self._records[key] = read_s, record
-        self._records.move_to_end(key)
-        if len(self._records) > _RECORDS_MAX:
-            self._records.popitem(last=False)
+            self._records[key] = read_s, record
         return record
 
     async def _read(self, connection: Connection, sandbox_id: str) -> tuple[float, Record]:

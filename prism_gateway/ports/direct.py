@@ -6,12 +6,12 @@ A grant allows them (docs/adr/0079). The node ends them when the client's token 
 import asyncio
 import logging
 import ssl
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from cachetools import TTLCache
 from prism.direct.v1.direct_pb2 import Grant
 from prometheus_client import Counter
 
@@ -28,7 +28,7 @@ _CONNECT_TIMEOUT_S: Final = 2.0
 _OPEN_TIMEOUT_S: Final = 10.0
 #: How long the gateway does not try again to reach an agent that it could not reach.
 _UNREACHABLE_S: Final = 60.0
-#: When this many agents are marked as unreachable, all marks are forgotten.
+#: Maximum number of agents and sandboxes that are marked as unreachable.
 _UNREACHABLE_MAX: Final = 10_000
 #: How long a grant is kept after the last connection, for the next one.
 _IDLE_TIMEOUT_S: Final = 1.0
@@ -247,13 +247,12 @@ class Permissions:
         self._cache: dict[Hashable, Permission] = {}
         #: Clients and ports for which a first call is in progress.
         self._asking: dict[Hashable, asyncio.Event] = {}
-        #: Agents that cannot be reached, and their sandboxes, with the monotonic time until which
-        #: the gateway does not try again.
-        self._unreachable: dict[str, float] = {}
+        #: Agents that cannot be reached, and their sandboxes.
+        self._unreachable: TTLCache[str, None] = TTLCache(_UNREACHABLE_MAX, _UNREACHABLE_S)
 
     def can_reach(self, name: str) -> bool:
         """Return whether a direct connection to an agent or a sandbox is worth a try."""
-        return self._unreachable.get(name, 0) < time.monotonic()
+        return name not in self._unreachable
 
     async def connect(self, key: Hashable) -> DirectStream | None:
         """Return a new connection if an earlier grant allows it; otherwise None."""
@@ -298,9 +297,7 @@ class Permissions:
             return None
 
     def _mark_unreachable(self, name: str) -> None:
-        if len(self._unreachable) >= _UNREACHABLE_MAX:
-            self._unreachable.clear()
-        self._unreachable[name] = time.monotonic() + _UNREACHABLE_S
+        self._unreachable[name] = None
 
     @asynccontextmanager
     async def asking(self, key: Hashable) -> AsyncIterator[None]:

@@ -5,7 +5,6 @@ import base64
 import logging
 import os
 import posixpath
-import random
 import signal
 import time
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_contract.backoff import Backoff
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
 from prism_contract.limits import MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MIB
@@ -180,7 +180,7 @@ class Run:
             raise PrismError(failure)
 
     async def _repeat(self) -> Response:
-        pause_s = 0.2
+        backoff = Backoff(0.2, _PAUSE_MAX_S, jitter=0.5)
         while True:
             try:
                 return await self._attempt()
@@ -191,8 +191,7 @@ class Run:
                 self.obstacle = error.message
                 if error.reason == NODE_OVERLOADED:
                     self._timeout_factor *= 2
-            await asyncio.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311
-            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+            await asyncio.sleep(backoff.next_s())
 
     async def _attempt(self) -> Response:
         options = cast("SandboxOptions", {**_OPTIONS, **self._language.options})

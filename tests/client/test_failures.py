@@ -8,8 +8,9 @@ import pytest
 from prism_client import CopyError, ExecTimeoutError, Result
 from prism_client.aio.copying import CopyResult
 from prism_client.errors import ClientError
-from prism_client.failures import Backoff, explain, retry_delay_s, to_typed
+from prism_client.failures import explain, retry_delay_s, to_typed
 from prism_contract import errors
+from prism_contract.backoff import Backoff
 from prism_contract.errors import DiskFullError
 from prism_contract.rpc.status import DETAILS_KEY, RemoteError, to_status
 

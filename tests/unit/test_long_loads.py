@@ -92,7 +92,7 @@ async def test_lost_data_in_a_shared_log_ends_a_recovery_only_after_other_nodes_
 async def _recover(monkeypatch: pytest.MonkeyPatch, errors: list[PrismError]) -> list[object]:
     """Return what a recovery commits if its first attempts fail with these errors."""
     monkeypatch.setattr(recoveries, "_RETRY_MIN_S", 0)
-    monkeypatch.setattr(recoveries, "_REJECT_AT_S", 0)
+    monkeypatch.setattr(recoveries, "_FAILURES_BEFORE_REJECT", 0)
     monkeypatch.setattr(recoveries, "commit", commit := AsyncMock())
     monkeypatch.setattr(recoveries, "make_snapshot", AsyncMock(side_effect=[*errors, Mock()]))
     task = recoveries.Recoveries(Mock(memory=LeaderMemory()), Mock())

@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.check_style import bare_thread_calls, problems
+from deploy.check_style import bare_thread_calls, own_plumbing, problems
 
 
 @pytest.mark.parametrize(
@@ -47,3 +47,27 @@ def test_an_annotation_that_breaks_in_python_3_14_is_refused() -> None:
 @pytest.mark.parametrize("source", ["asyncio.to_thread(f)", "partial(loop.run_in_executor, None)"])
 def test_a_thread_that_can_outlive_its_caller_is_refused(source: str) -> None:
     assert len(list(bare_thread_calls(source))) == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ("pause_s = min(2 * pause_s, _PAUSE_MAX_S)", "Backoff"),
+        ("delay_s = min(delay_s * 1.5, 2)", "Backoff"),
+        ("attempt_s *= 2", "Backoff"),
+        ("min(_RETRY_MIN_MS << count, _RETRY_MAX_MS)", "Backoff"),
+        ("min(_FIRST_S * 2**count, _LONGEST_S)", "Backoff"),
+        ("earned = (now_s - self._updated_s) * _CALLS_PER_S", "TokenBucket"),
+        ("del self._rows[next(iter(self._rows))]", "cachetools"),
+        ("rows.pop(next(iter(rows))).close()", "cachetools"),
+        ("rows.popitem(last=False)", "cachetools"),
+    ],
+)
+def test_a_new_copy_of_plumbing_is_refused(source: str, advice: str) -> None:
+    ((_, found),) = own_plumbing(source)
+    assert advice in found
+
+
+@pytest.mark.parametrize("source", ["count = min(2 * count, 64)", "first = next(iter(rows))"])
+def test_code_that_resembles_plumbing_is_allowed(source: str) -> None:
+    assert not list(own_plumbing(source))

@@ -8,6 +8,7 @@ from weakref import WeakSet
 
 import grpc
 import zstandard
+from cachetools import LRUCache
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
@@ -35,34 +36,29 @@ class Channels:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        #: The most recently used last.
-        self._channels: dict[tuple[object, ...], grpc.Channel] = {}
+        self._channels: LRUCache[tuple[object, ...], grpc.Channel] = LRUCache(_CHANNELS_MAX)
         self._certificate = tls.current_certificate()
-        #: Channels that use previous certificates. gRPC closes each when its last user is gone.
-        self._old_channels: WeakSet[grpc.Channel] = WeakSet()
+        #: Also those that have left the cache. gRPC closes each when its last user is gone.
+        self._opened: WeakSet[grpc.Channel] = WeakSet()
 
     def get(self, address: str, role: PeerRole, node: str) -> grpc.Channel:
         """Return a channel. The arguments are the same as for `open_channel`."""
         key = (address, role, node)
         with self._lock:
             if (certificate := tls.current_certificate()) is not self._certificate:
-                self._old_channels.update(self._channels.values())
                 self._certificate = certificate
-                self._channels = {}
-            channel = self._channels.pop(key, None) or _open(address, role, node)
-            self._channels[key] = channel
-            if len(self._channels) > _CHANNELS_MAX:
-                # The evicted channel is closed when its last call has ended.
-                del self._channels[next(iter(self._channels))]
+                self._channels.clear()
+            if (channel := self._channels.get(key)) is None:
+                channel = self._channels[key] = _open(address, role, node)
+                self._opened.add(channel)
         return channel
 
     def close(self) -> None:
         """End all calls."""
         with self._lock:
-            for channel in [*self._old_channels]:
+            for channel in [*self._opened]:
                 channel.close()
-            while self._channels:
-                self._channels.popitem()[1].close()
+            self._channels.clear()
 
 
 def _open(address: str, role: PeerRole, node: str) -> grpc.Channel:

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
+from cachetools import FIFOCache
+
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import IndexBuilder
 from prism_agent.data.images.errors import ImageUnusableError
@@ -42,7 +44,7 @@ class LayerChecks:
         self._size_bytes_max = size_bytes_max
         self._workers = FairWorkerPool(_CHECKS_MAX)
         #: Cached results by `Layer.claim`: whether the blob matches the digest.
-        self._results: dict[tuple[str, str], bool] = {}
+        self._results: FIFOCache[tuple[str, str], bool] = FIFOCache(_RESULTS_MAX)
         #: One lock per owner and claim. It is held during a check, because images share layers.
         self._locks = WeakValueDictionary[tuple[str, ...], asyncio.Lock]()
 
@@ -74,8 +76,6 @@ class LayerChecks:
                     text = f"image {name}: a layer from another node cannot be checked: {error}"
                     raise ImageUnusableError(text) from None
                 self._results[layer.claim] = result
-                if len(self._results) > _RESULTS_MAX:
-                    del self._results[next(iter(self._results))]
         return result
 
     def _is_in_complete_image(self, layer: Layer) -> bool:

@@ -18,6 +18,7 @@ from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.repair import WHOLE_LOG, Repairer
 from prism_agent.data.logs.segment import damaged, is_pack
 from prism_agent.data.logs.targets import PACKS_MAX, Target
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import raise_if_cancelled
@@ -153,7 +154,7 @@ class Sender:
 
     async def run(self) -> None:
         """Send until cancelled."""
-        pause_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 await self._begin()
@@ -169,10 +170,11 @@ class Sender:
                 error = errors.exceptions[0]
                 why = error.strerror if isinstance(error, OSError) else error
                 why = error.message if isinstance(error, PrismError) else why
-                pause_s = min(2 * pause_s, _RETRY_MAX_S) if self._failure else _RETRY_MIN_S
+                if not self._failure:
+                    backoff.reset()
                 self._failure = f"{self._target.name}: {why}"
             raise_if_cancelled()
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff.next_s())
 
     @contextlib.contextmanager
     def _request(self) -> Iterator[None]:

@@ -39,6 +39,7 @@ from prism_agent.data.logs.targets import STORE_THREADS, NodeTarget, StoreTarget
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.linux.node_size import pool_size
+from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
@@ -426,14 +427,13 @@ class LogStore:
         targets = {it.place: self._target(order, it) for it in order.targets}
         replica = cast("LocalReplica", found.replica)
         found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
-        pause_s = _RESTORE_PAUSE_MIN_S
+        backoff = Backoff(_RESTORE_PAUSE_MIN_S, _RESTORE_PAUSE_MAX_S)
         has_all_copies = False
         while not await self._load(found, order.log.size_bytes_min):
             repairer.lacks_good_copy |= has_all_copies
             with contextlib.suppress(PrismError, OSError):
                 has_all_copies = await repairer.restore_all()
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RESTORE_PAUSE_MAX_S)
+            await asyncio.sleep(backoff.next_s())
         found.is_loading = False
         found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
         if found.is_checking:

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from prism_agent.data.workers import allowance
 from prism_agent.data.workers.allowance import run_within
+from prism_daemon_base.token_bucket import TokenBucket
 
 #: Each job may use this part of the allowance. A worker would save the agent little of that.
 _FREE_PART: Final = 0.1
@@ -28,16 +29,17 @@ class AgentShares:
         self._jobs_max = jobs_max
         self._lock = threading.Lock()
         self._running = Counter[str]()
-        #: By project: the monotonic time at which its bucket is full again.
-        self._full_s: dict[str, float] = {}
+        #: By project. Full buckets are forgotten.
+        self._buckets: dict[str, TokenBucket] = {}
 
     def run(self, project: str, work: Callable[[], _Result]) -> _Result:
         """Run a job in this thread. Raises a NeedsWorkerError if it exceeds the project's share."""
         with self._lock:
             has_room = self._running[project] < self._jobs_max
             self._running[project] += 1
-            used_s = (self._full_s.get(project, 0.0) - time.monotonic()) * _CORE_SHARE
-        part = 1.0 if has_room and used_s < BURST_CPU_S else _FREE_PART
+            bucket = self._buckets.get(project)
+            has_time = bucket is None or bucket.tokens(time.monotonic()) > 0
+        part = 1.0 if has_room and has_time else _FREE_PART
         began_s = time.thread_time()
         try:
             return run_within(part * allowance.SMALL_BYTES, part * allowance.SMALL_CPU_S, work)
@@ -50,5 +52,7 @@ class AgentShares:
                 self._running[project] = others
             if charged_s > 0:
                 now_s = time.monotonic()
-                self._full_s = {key: it for key, it in self._full_s.items() if it > now_s}
-                self._full_s[project] = self._full_s.get(project, now_s) + charged_s / _CORE_SHARE
+                buckets = {key: it for key, it in self._buckets.items() if not it.is_full(now_s)}
+                bucket = buckets.setdefault(project, TokenBucket(_CORE_SHARE, BURST_CPU_S))
+                bucket.charge(now_s, charged_s)
+                self._buckets = buckets

@@ -15,6 +15,7 @@ from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Event, Message, ProtocolError, Request
 from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -67,20 +68,21 @@ class SupervisorClient:
         #: Packets that did not fit into the socket, oldest first, with their descriptors. At most
         #: SUPERVISOR_UNSENT_MAX.
         self._unsent: deque[tuple[bytes, list[int]]] = deque()
-        #: Token bucket for received messages. It is refilled only when it is empty, so a burst can
-        #: be up to twice its size.
-        self._tokens = float(limits.SUPERVISOR_MESSAGES_BURST)
-        self._refilled_s = asyncio.get_running_loop().time()
+        #: Limits the received messages.
+        self._bucket = TokenBucket(
+            limits.SUPERVISOR_MESSAGES_PER_S, limits.SUPERVISOR_MESSAGES_BURST
+        )
         self._pause: asyncio.TimerHandle | None = None
         #: An invalid message is logged only once per connection, since there may be many.
         self._invalid_logged = False
 
     def follow(self, earlier: "SupervisorClient") -> None:
         """Inherit the rate limit of the previous connection, so a reconnect does not reset it."""
-        self._refilled_s = earlier._refilled_s
-        self._tokens = earlier._tokens
+        self._bucket = earlier._bucket
         if earlier._hello is not None:  # the earlier client had connected
-            self._tokens = max(self._tokens, 0.0) - limits.SUPERVISOR_MESSAGES_PER_RECONNECT
+            now_s = asyncio.get_running_loop().time()
+            debt = max(0.0, -self._bucket.tokens(now_s))  # debts do not add up
+            self._bucket.charge(now_s, limits.SUPERVISOR_MESSAGES_PER_RECONNECT - debt)
 
     async def connect(self, path: Path, on_open: Callable[[], None] = lambda: None) -> Message:
         """Connect, and return the supervisor's HELLO.
@@ -203,7 +205,8 @@ class SupervisorClient:
         if message.kind == Request.EXEC:
             # Only an EXEC adds tokens. Other requests are often replies to events, so a supervisor
             # could use them to raise its own limit.
-            self._add_tokens(limits.SUPERVISOR_MESSAGES_PER_EXEC)
+            now_s = asyncio.get_running_loop().time()
+            self._bucket.charge(now_s, -limits.SUPERVISOR_MESSAGES_PER_EXEC)
         if not self._unsent and self._try_send(packet, descriptors):
             return
         if self._socket is not None and len(self._unsent) >= limits.SUPERVISOR_UNSENT_MAX:
@@ -239,26 +242,18 @@ class SupervisorClient:
         if self._socket is not None:
             asyncio.get_running_loop().remove_writer(self._socket)
 
-    def _add_tokens(self, count: float) -> None:
-        self._tokens = min(self._tokens + count, limits.SUPERVISOR_MESSAGES_BURST)
-
     def _take_token(self, connection: socket.socket) -> bool:
         """Take the token for one message. Without a token, pause reading and return False.
 
         Messages then wait in the socket. No state is lost, even if a supervisor cannot send: each
         UPDATE contains the current state of an exec.
         """
-        if self._tokens < 1:
-            loop = asyncio.get_running_loop()
-            now_s = loop.time()
-            self._add_tokens((now_s - self._refilled_s) * limits.SUPERVISOR_MESSAGES_PER_S)
-            self._refilled_s = now_s
-            if self._tokens < 1:
-                loop.remove_reader(connection)
-                self._pause = loop.call_later(limits.SUPERVISOR_PAUSE_S, self._resume, connection)
-                return False
-        self._tokens -= 1
-        return True
+        loop = asyncio.get_running_loop()
+        if self._bucket.take(loop.time()):
+            return True
+        loop.remove_reader(connection)
+        self._pause = loop.call_later(limits.SUPERVISOR_PAUSE_S, self._resume, connection)
+        return False
 
     def _resume(self, connection: socket.socket) -> None:
         self._pause = None

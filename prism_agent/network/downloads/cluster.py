@@ -6,6 +6,7 @@ from typing import Final
 from weakref import WeakSet
 
 import grpc.aio
+from cachetools import LRUCache
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc as stubs
 
@@ -22,7 +23,7 @@ _FIND_TIMEOUT_S: Final = 3.0
 _SETTLE_TIMEOUT_S: Final = 25.0
 #: Timeout of SaveRecording. Other nodes may be saving the same recording first.
 _SAVE_TIMEOUT_S: Final = 900.0
-#: Maximum cached channels. A call on an evicted channel fails, and is retried.
+#: Maximum cached channels.
 _CHANNELS_MAX: Final = 256
 
 
@@ -37,11 +38,10 @@ class Cluster:
     def __init__(self, node_id: str, control: Callable[[], str]) -> None:
         self._node_id = node_id
         self._control = control
-        #: An LRU cache: the most recently used channel is last.
-        self._channels: dict[tuple[object, ...], grpc.aio.Channel] = {}
+        self._channels: LRUCache[tuple[object, ...], grpc.aio.Channel] = LRUCache(_CHANNELS_MAX)
         self._certificate = tls.current_certificate()
-        #: Channels that use previous certificates. gRPC closes each when its last user is gone.
-        self._old_channels: WeakSet[grpc.aio.Channel] = WeakSet()
+        #: Also those that have left the cache. gRPC closes each when its last user is gone.
+        self._opened: WeakSet[grpc.aio.Channel] = WeakSet()
 
     async def find(
         self, sandbox_id: str, key: str = "", ticket: str = "", failed_ticket: str = ""
@@ -84,7 +84,7 @@ class Cluster:
         source = found.source
         name = source.name if source.is_certified else ""
         stub: stubs.AnswerServiceAsyncStub
-        stub = stubs.AnswerServiceStub(await self._channel(source.address, PeerRole.AGENT, name))
+        stub = stubs.AnswerServiceStub(self._channel(source.address, PeerRole.AGENT, name))
         call = stub.ReadAnswer(pb.ReadAnswerRequest(ticket=found.ticket))
         try:
             while True:
@@ -101,26 +101,23 @@ class Cluster:
     async def _leader(self) -> "stubs.DownloadServiceAsyncStub":
         if not (address := self._control()):
             raise NodeUnreachableError("this node has no session with the control plane")
-        return stubs.DownloadServiceStub(await self._channel(address, PeerRole.CONTROL, ""))
+        return stubs.DownloadServiceStub(self._channel(address, PeerRole.CONTROL, ""))
 
-    async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
+    def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
         key = (address, role, node)
         if (certificate := tls.current_certificate()) is not self._certificate:
-            self._old_channels.update(self._channels.values())
             self._certificate = certificate
-            self._channels = {}
-        cached = self._channels.pop(key, None)
+            self._channels.clear()
+        channel = self._channels.get(key)
         # A failed channel would back off before it reconnects, although the peer may be back.
-        is_broken = cached and cached.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-        channel = cached if cached and not is_broken else open_channel(address, role, node=node)
-        self._channels[key] = channel
-        if len(self._channels) > _CHANNELS_MAX:
-            await self._channels.pop(next(iter(self._channels))).close()
+        if channel is None or channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            channel = self._channels[key] = open_channel(address, role, node=node)
+            self._opened.add(channel)
         return channel
 
     async def close(self) -> None:
         """End all calls."""
-        for channel in [*self._old_channels]:
+        channels = [*self._opened]
+        self._channels.clear()
+        for channel in channels:
             await channel.close()
-        while self._channels:
-            await self._channels.popitem()[1].close()

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 import msgspec
+from cachetools import TTLCache
 from msgspec.structs import replace
 from prism.agent.v1 import downloads_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -117,7 +118,7 @@ class RequestContext:
         on_complete: Called with each response that was stored.
         on_gap: Called with each request whose response was not stored.
         problems: Why a recording cannot be saved, by scope.
-        passed: Until when a request bypasses the store, and why, by scope and key.
+        passed: Why a request bypasses the store for a while, by scope and key.
     """
 
     answers: ResponseCache
@@ -128,7 +129,9 @@ class RequestContext:
     on_complete: Callable[[CachedResponse], None]
     on_gap: Callable[[DownloadingSandbox, Gap], None]
     problems: dict[str, str] = field(default_factory=dict)
-    passed: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
+    passed: TTLCache[tuple[str, str], str] = field(
+        default_factory=lambda: TTLCache(_BYPASSED_MAX, _BYPASS_S)
+    )
 
 
 class _StaleResponse(NamedTuple):
@@ -337,9 +340,9 @@ class Request:
                     )
                 raise _BypassError("no sandbox has recorded this request")
             return True
-        until_s, why = self._shared.passed.get((self._scope, self._key), (0, ""))
-        if time.monotonic() < until_s or (self._mode is Mode.CACHE and self._lookup.is_partial):
-            raise _BypassError(why)
+        why = self._shared.passed.get((self._scope, self._key))
+        if why is not None or (self._mode is Mode.CACHE and self._lookup.is_partial):
+            raise _BypassError(why or "")
         if problem := self._shared.problems.get(self._scope):
             raise self._not_saved_error(problem)
         stale = self._answers.find(self._scope, self._key)
@@ -478,10 +481,7 @@ class Request:
 
     def _bypass_for_a_while(self, why: str) -> None:
         """Let the next requests with this key go directly to the host."""
-        passed = self._shared.passed
-        passed[self._scope, self._key] = time.monotonic() + _BYPASS_S, why
-        if len(passed) > _BYPASSED_MAX:
-            del passed[next(iter(passed))]
+        self._shared.passed[self._scope, self._key] = why
 
     def log_interruption(self) -> None:
         """Add a gap to the recording if the download is unfinished. A second call does nothing.

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import h11
+from cachetools import FIFOCache
 
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.project_processes import raise_oom_score
@@ -155,7 +156,7 @@ class _Listener(NamedTuple):
 
     sandbox: Serve
     context: ssl.SSLContext | None
-    contexts: dict[str, ssl.SSLContext | None]
+    contexts: FIFOCache[str, ssl.SSLContext | None]
 
 
 class Proxy:
@@ -226,7 +227,7 @@ class Proxy:
         listener.setblocking(False)
         has_secrets = sandbox.hosts and sandbox.is_tls
         context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
-        port = _Listener(sandbox, context, {})
+        port = _Listener(sandbox, context, FIFOCache(_HOSTS_MAX))
         own = set[asyncio.Task[None]]()
         has_ended = asyncio.Event()
         share_turns()
@@ -293,8 +294,6 @@ class Proxy:
             answer, _ = await self._ask(Admit, port.sandbox, host)
             if answer.error:
                 return False
-            if len(port.contexts) >= _HOSTS_MAX:
-                del port.contexts[next(iter(port.contexts))]
             is_tls = port.sandbox.port == HTTPS_PORT
             port.contexts[host] = server_context(answer.certificate, {host: ()}) if is_tls else None
         return True

@@ -10,6 +10,7 @@ from typing import Final
 
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
+from prism_contract.backoff import backoff_delay
 
 #: The peak memory is sampled while execs run, so that new page cache does not accumulate in it. The
 #: sampling interval starts at this value.
@@ -108,7 +109,7 @@ class Meter:
         self._readings = readings
         delay_s = _RARE_INTERVAL_S
         if readings < _FREQUENT_READINGS:
-            delay_s = min(_FIRST_INTERVAL_S * 2**readings, _INTERVAL_MAX_S)
+            delay_s = backoff_delay(readings, _FIRST_INTERVAL_S, _INTERVAL_MAX_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:

@@ -15,6 +15,7 @@ from prism_client.aio.results import ExecTimeoutError, LeaseExpiredError, descri
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.compose.model import HealthCheck, Service
 from prism_client.errors import ClientError
+from prism_contract.backoff import Backoff
 from prism_contract.keep_alive import only_keeps_alive
 
 #: A service is often ready long before the first interval of its check, so the first tries are
@@ -77,7 +78,8 @@ async def wait_until_healthy(
     """
     loop = asyncio.get_running_loop()
     start_s = loop.time()
-    delay_s = _FIRST_CHECK_DELAY_S
+    longest_s = max(check.interval_s, _FIRST_CHECK_DELAY_S)
+    backoff = Backoff(_FIRST_CHECK_DELAY_S, longest_s, factor=1.5, jitter=0)
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
     for attempt in itertools.count(1):
         try:
@@ -107,8 +109,7 @@ async def wait_until_healthy(
                 f"{describe_failure(result)}",
                 reason="UNHEALTHY",
             )
-        await asyncio.sleep(min(delay_s, max(check.interval_s, _FIRST_CHECK_DELAY_S)))
-        delay_s *= 1.5
+        await asyncio.sleep(backoff.next_s())
 
 
 async def wait_until_quiet(

@@ -4,7 +4,6 @@
 """
 
 from collections.abc import AsyncGenerator, AsyncIterable
-from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -20,9 +19,6 @@ from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
-
-#: The reasons which say that there is nothing at a path. A missing sandbox has another one.
-_MISSING: Final = ("FILE_NOT_FOUND", "FILE_ENOTDIR")
 
 
 async def stat(
@@ -43,7 +39,7 @@ async def find(sandbox: SandboxRef, path: str, *, user: str = "") -> pb.FileInfo
     try:
         return await stat(sandbox, path, user=user)
     except PrismError as error:
-        if error.reason not in _MISSING:
+        if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
             raise
         return None
 

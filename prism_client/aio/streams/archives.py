@@ -15,7 +15,8 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.streams.requests import RequestStream, wait_for_steps
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import Backoff, Deadline, retry_delay_s
+from prism_client.failures import Deadline, retry_delay_s
+from prism_contract.backoff import Backoff
 from prism_contract.errors import StepPendingError
 from prism_contract.rpc.status import RemoteError
 from prism_contract.threads import run_in_thread, start_in_thread

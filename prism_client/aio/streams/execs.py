@@ -25,7 +25,8 @@ from prism_client.aio.watching import (
     will_start,
 )
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import Backoff, is_recovering, retry_delay_s
+from prism_client.failures import is_recovering, retry_delay_s
+from prism_contract.backoff import Backoff
 from prism_contract.errors import (
     PrismError,
     SandboxRestoredError,

@@ -12,13 +12,15 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
+
+from cachetools import LRUCache
 
 from prism_contract.errors import TooManyWrongTokensError, UnauthenticatedError
 from prism_control.metrics import AccessMetrics
 from prism_daemon_base.grpc_server.local_user import peer_address
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -37,27 +39,11 @@ _ADDRESSES_MAX: Final = 10_000
 _IPV6_PREFIX: Final = 64
 
 
-class _TokenBucket:
-    """The rate limiter (a token bucket) for the failed authentications of one address."""
+class _Allowance(TokenBucket):
+    """The failed authentications of one address that are answered at once."""
 
-    __slots__ = ("is_logged", "left", "updated_s")
-
-    def __init__(self, now_s: float) -> None:
-        self.left = float(_BURST)
-        self.updated_s = now_s
-        #: Whether the address was logged since its bucket was last full.
-        self.is_logged = False
-
-    def take(self, now_s: float) -> bool:
-        """Count a wrong token, and return whether it is answered at once."""
-        self.left = min(self.left + (now_s - self.updated_s) * _PER_SECOND, float(_BURST))
-        self.updated_s = now_s
-        if self.left == _BURST:
-            self.is_logged = False
-        if self.left < 1:
-            return False
-        self.left -= 1
-        return True
+    #: Whether the address was logged since its bucket was last full.
+    is_logged = False
 
 
 class AuthFailureLimiter:
@@ -78,8 +64,8 @@ class AuthFailureLimiter:
         self._metrics = metrics
         self._now_s = now_s
         self._sleep = sleep
-        #: The bucket of each address. The most recently used one is last.
-        self._allowances: OrderedDict[str, _TokenBucket] = OrderedDict()
+        #: By address.
+        self._allowances: LRUCache[str, _Allowance] = LRUCache(_ADDRESSES_MAX)
         self._delayed = 0
 
     async def refuse(self, peer: str, error: UnauthenticatedError) -> UnauthenticatedError:
@@ -91,10 +77,9 @@ class AuthFailureLimiter:
         """
         address = address_of(peer)
         now_s = self._now_s()
-        allowance = self._allowances.pop(address, None) or _TokenBucket(now_s)
-        self._allowances[address] = allowance
-        if len(self._allowances) > _ADDRESSES_MAX:
-            self._allowances.popitem(last=False)
+        allowance = self._allowances.setdefault(address, _Allowance(_PER_SECOND, _BURST))
+        if allowance.is_full(now_s):
+            allowance.is_logged = False
         if allowance.take(now_s):
             self._metrics.wrong_tokens.labels("at_once").inc()
             return error

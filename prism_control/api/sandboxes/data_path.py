@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
+from prism_contract.backoff import Backoff
 from prism_contract.errors import (
     NodeUnreachableError,
     NoLeaderError,
@@ -256,7 +257,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + min(time_left_s(context) - probes.TIMEOUT_S, _NETWORK_WAIT_MAX_S)
-        delay_s = _NETWORK_POLL_MIN_S
+        backoff = Backoff(_NETWORK_POLL_MIN_S, _NETWORK_POLL_MAX_S, factor=1.5, jitter=0)
         while True:
             row = self._api.machine().sandbox_by_id(changed.id)
             # The copy of the state on this control node can be behind.
@@ -271,8 +272,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
                     f"the new network rules of sandbox {changed.name} are saved, but its node has "
                     "not applied them yet; repeat the call to wait for that"
                 )
-            await asyncio.sleep(delay_s)
-            delay_s = min(delay_s * 1.5, _NETWORK_POLL_MAX_S)
+            await asyncio.sleep(backoff.next_s())
 
     # ── Finding the sandbox and its agent ────────────────────────────────────────────────────
 

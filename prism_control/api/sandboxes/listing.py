@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from cachetools import FIFOCache
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
@@ -80,8 +81,8 @@ class Listing:
 
     def __init__(self, machine: Callable[[], Machine]) -> None:
         self._machine = machine
-        #: Pages that clients will probably request next, oldest first.
-        self._prepared: dict[_Query, _Page] = {}
+        #: Pages that clients will probably request next.
+        self._prepared: FIFOCache[_Query, _Page] = FIFOCache(_PREPARED_MAX)
 
     async def page(
         self,
@@ -136,8 +137,6 @@ class Listing:
         if found.last and len(found.rows) < query.size:
             # This page needs a longer search, which is done when the client requests it.
             return
-        while len(self._prepared) >= _PREPARED_MAX:
-            del self._prepared[next(iter(self._prepared))]
         self._prepared[query] = _encode_page(found, machine.revision)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from cachetools import FIFOCache
 from prism.image.v1 import image_pb2 as pb
 
 from prism_contract.errors import CopyInProgressError, NotFoundError
@@ -53,9 +54,9 @@ class FirstPulls:
         self._needs = needs
         #: By short reference and digest. The digest alone is not enough, because a node could claim
         #: any digest for its reference.
-        self._images: dict[tuple[str, str], _Pulled] = {}
+        self._images: FIFOCache[tuple[str, str], _Pulled] = FIFOCache(_IMAGES_MAX)
         #: By a short reference: the digest that a node has last received for it from the registry.
-        self._latest: dict[str, str] = {}
+        self._latest: FIFOCache[str, str] = FIFOCache(_IMAGES_MAX)
 
     async def find(
         self, machine: Machine, reader: NodeRow, reference: str, digest: str
@@ -80,7 +81,7 @@ class FirstPulls:
             if self._images.get(key) is not pulled:
                 continue
             if found:
-                self._images[key] = self._images.pop(key)
+                self._images[key] = pulled  # now it is evicted last
                 others = (each for each in pulled.others[1 - _NODES_MAX :] if each != reader.id)
                 pulled.others = [*others, reader.id]
                 self.note(reader, reference, digest)  # a tag can move back to an earlier image
@@ -94,12 +95,7 @@ class FirstPulls:
     def note(self, node: NodeRow, reference: str, digest: str) -> None:
         """Record that a node pulls an image, or has pulled it."""
         self._images.setdefault((reference, digest), _Pulled(node.id, reference))
-        self._latest.pop(reference, None)
         self._latest[reference] = digest
-        if len(self._images) > _IMAGES_MAX:
-            del self._images[next(iter(self._images))]
-        if len(self._latest) > _IMAGES_MAX:
-            del self._latest[next(iter(self._latest))]
 
     async def find_latest(self, machine: Machine, reader: NodeRow, reference: str) -> list[Found]:
         """Return the nodes with the image that was last pulled for a reference."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from functools import partial
 from typing import Final, TypeAlias
 
+from cachetools import FIFOCache
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
@@ -191,7 +192,7 @@ class ChunkRelay:
         self._api = api
         #: By owner and digest: the id of the node that the last search has found. This cache saves
         #: a search for each of the many reads that follow.
-        self._last_holders: dict[tuple[str, str], str] = {}
+        self._last_holders: FIFOCache[tuple[str, str], str] = FIFOCache(_SEARCHES_MAX)
 
     async def read(
         self, owner: str, row: SavedRow | None, request: pb.ReadChunksRequest, context: Context
@@ -269,8 +270,6 @@ class ChunkRelay:
         for image, node in await find_by_digest(self._api, owner, wanted.digest, others):
             if image.is_complete and wanted.blob in image.layer_blobs:
                 self._last_holders[key] = node.id
-                if len(self._last_holders) > _SEARCHES_MAX:
-                    del self._last_holders[next(iter(self._last_holders))]
                 yield node, ""
         # Only the node that has pulled the image of a snapshot knows its registry.
         wanted.fetch_missing = True

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from prism_contract.backoff import backoff_delay
 from prism_contract.errors import PrismError
 from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
@@ -78,8 +79,8 @@ class Archiver:
         self._turns = {it: SharedSlots(_JOBS_MAX) for it in ("archive", "expire", "compact")}
         #: The kind and the subject of each job that runs.
         self._jobs = set[tuple[str, str]]()
-        #: By kind and subject: the last pause of each job that fails.
-        self._pauses_s = dict[tuple[str, str], float]()
+        #: By kind and subject: how often each job has failed in a row.
+        self._failures = dict[tuple[str, str], int]()
         #: By owner: the loop time since which it has finished rows.
         self._waiting_since_s: dict[str, float] = {}
         #: By id: the loop time until which a history stays, because its steps cannot be read.
@@ -105,12 +106,14 @@ class Archiver:
             try:
                 async with self._turns[kind].turn(owner):
                     await job()
-                self._pauses_s.pop((kind, key), None)
+                self._failures.pop((kind, key), None)
             except PrismError as error:
-                if (last_s := self._pauses_s.get((kind, key), 0)) < _RETRY_MAX_S:
+                failures = self._failures.get((kind, key), 0)
+                self._failures[kind, key] = failures + 1
+                pause_s = backoff_delay(failures, _RETRY_MIN_S, _RETRY_MAX_S)
+                if pause_s < _RETRY_MAX_S:
                     logger.warning("cannot %s histories: %s", kind, error, extra={"subject": key})
-                self._pauses_s[kind, key] = min(max(2 * last_s, _RETRY_MIN_S), _RETRY_MAX_S)
-                await asyncio.sleep(self._pauses_s[kind, key])
+                await asyncio.sleep(pause_s)
             self._jobs.remove((kind, key))
 
         if (kind, key) not in self._jobs:
@@ -185,9 +188,9 @@ class Archiver:
         before_ms = now_ms - self._cleanup_ms
         logs = histories.logs.rows
         archive = histories.archive
-        self._pauses_s = {
+        self._failures = {
             (kind, key): it
-            for (kind, key), it in self._pauses_s.items()
+            for (kind, key), it in self._failures.items()
             if key in logs or key in histories.finished
         }
         self._failed_reads = {
@@ -199,7 +202,7 @@ class Archiver:
         due = (
             it for it in expired if it.next_expire_ms < before_ms or logs[it.id].expire_ms <= now_ms
         )
-        for part in sorted(due, key=lambda it: ("expire", it.id) in self._pauses_s)[:_WAITING_MAX]:
+        for part in sorted(due, key=lambda it: ("expire", it.id) in self._failures)[:_WAITING_MAX]:
             self._start("expire", part.id, part.owner, partial(self._expire, part))
         garbage = [it for it in logs.values() if it.garbage_ms]
         retired_bytes = Counter[str]()
@@ -207,7 +210,7 @@ class Archiver:
             if not log.is_in_use:
                 retired_bytes[log.owner] += log.size_bytes
         garbage = [it for it in garbage if self._may_compact(it, retired_bytes[it.owner], now_ms)]
-        garbage.sort(key=lambda it: ("compact", it.id) in self._pauses_s)
+        garbage.sort(key=lambda it: ("compact", it.id) in self._failures)
         for log in garbage[:_WAITING_MAX]:
             self._start("compact", log.id, log.owner, partial(self._compact, log.id))
         # A part is read first, if that is possible, because other histories may share its logs.
@@ -259,7 +262,7 @@ class Archiver:
         if (source := api.machine().histories.logs.rows.get(log_id)) and source.is_compactable:
             source = replace(source, removed=api.machine().histories.logs.garbage_of(source))
             node = self._drafts.choose_writer(
-                source, is_retry=("compact", log_id) in self._pauses_s
+                source, is_retry=("compact", log_id) in self._failures
             )
             async with self._drafts.written(node, source.owner, source) as (log, witnesses):
                 measure = partial(readers.summarize_on, api, log=log, streams=())

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 from prism.agent.v1 import calls_pb2, steps_pb2
 
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
 from prism_contract.reasons import REPEAT
@@ -51,8 +52,9 @@ _READS_MIN: Final = 32
 _RETRY_MIN_S: Final = 0.25
 #: The longest pause. It is short, because a sandbox waits for the recovery.
 _RETRY_MAX_S: Final = 4.0
-#: When the pause has grown to this, the sandbox leaves a node that cannot prepare its step.
-_REJECT_AT_S: Final = 2.0
+#: After so many failures, the next one makes the sandbox leave a node that cannot prepare its step.
+#: A single failure can have another cause.
+_FAILURES_BEFORE_REJECT: Final = 3
 #: After progress, a node may fail for this time. The next node would have to begin again.
 _STALL_S: Final = 60.0
 #: How long a node may load data. The leader cannot check the progress that the node reports.
@@ -104,7 +106,7 @@ class Recoveries:
         return self._turns.setdefault(node_id, SharedSlots(limit))
 
     async def _recover(self, row: SandboxRow) -> None:
-        pause_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S, jitter=0)
         shown = row.message
         if row.transition is not None:
             await asyncio.sleep(row.transition.lease_left_ms / 1000)
@@ -112,8 +114,8 @@ class Recoveries:
         load_end_s = math.inf
         keep_until_s = -math.inf
         while True:
+            may_give_up = backoff.attempts >= _FAILURES_BEFORE_REJECT
             try:
-                may_give_up = pause_s >= _REJECT_AT_S  # one failure can have another cause
                 async with self._turns_on(row.node_id).turn(row.project):
                     command = await self._find_start_or_loss(row, may_give_up=may_give_up)
                 await commit(self._api, command, 512)
@@ -130,14 +132,13 @@ class Recoveries:
                     keep_until_s = clock() + _STALL_S
                     await asyncio.sleep(_RETRY_MIN_S)
                     continue
-                is_late = pause_s >= _REJECT_AT_S and clock() >= keep_until_s
+                is_late = may_give_up and clock() >= keep_until_s
                 if isinstance(error, _NewNodeError) and is_late:
                     with contextlib.suppress(PrismError):
                         await commit(self._api, RejectNode(row.id, row.epoch), 512)
             else:
                 return
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RETRY_MAX_S)
+            await asyncio.sleep(backoff.next_s())
 
     async def _find_start_or_loss(
         self, row: SandboxRow, *, may_give_up: bool

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Final
 
+from cachetools import FIFOCache
 from prism.image.v1 import image_pb2
 
 from prism_contract.errors import (
@@ -65,7 +66,7 @@ class ImportHandler:
         #: By the name with its owner: the id of the node to which a data set was sent last. The
         #: leader does not ask which nodes have a part of the data set, because a hostile node could
         #: then attract all imports.
-        self._last_node_ids: dict[str, str] = {}
+        self._last_node_ids: FIFOCache[str, str] = FIFOCache(_ATTEMPTS_MAX)
 
     async def prepare(
         self, machine: Machine, image: str, named_node: str
@@ -89,10 +90,7 @@ class ImportHandler:
             node = next((usable[it] for it in preferred if it in usable), None) or choose_node(
                 machine
             )
-        self._last_node_ids.pop(name, None)
         self._last_node_ids[name] = node.id
-        if len(self._last_node_ids) > _ATTEMPTS_MAX:
-            del self._last_node_ids[next(iter(self._last_node_ids))]
         request = image_pb2.PrepareImportRequest(
             image=image, last_version=last.reference if last else ""
         )

@@ -8,9 +8,10 @@ searches for one URL at a time, and sleeps after each part of the work.
 
 import asyncio
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from typing import Final
 
+from cachetools import LRUCache
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.regions import list_everywhere
@@ -55,7 +56,7 @@ class UrlSearch:
         #: The sandboxes, the latest first: project, id and public id.
         self._sandboxes: list[tuple[str, str, str]] = []
         self._listed_s = float("-inf")
-        self._cache: OrderedDict[SignedUrl, str] = OrderedDict()
+        self._cache: LRUCache[SignedUrl, str] = LRUCache(_CACHE_SIZE)
         #: The number of waiting searches, by client address.
         self._waiting: Counter[str] = Counter()
         self._search_lock = asyncio.Lock()
@@ -73,7 +74,6 @@ class UrlSearch:
             QueueFullError: There are too many requests.
         """
         if (known := self._cache.get(url)) is not None:
-            self._cache.move_to_end(url)
             return known
         if not is_within_share(self._waiting[client], self._waiting.total(), _WAITING_MAX):
             raise QueueFullError(
@@ -95,8 +95,6 @@ class UrlSearch:
         if not found:
             raise RefusedError(401, "the signature of the URL is not valid")
         self._cache[url] = found
-        if len(self._cache) > _CACHE_SIZE:
-            self._cache.popitem(last=False)
         return found
 
     async def _list(self, after_s: float) -> None:

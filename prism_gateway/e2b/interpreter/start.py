@@ -14,6 +14,7 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.failures import Deadline
+from prism_contract.backoff import Backoff
 from prism_contract.errors import PrismError
 from prism_gateway.cluster import get_sandbox
 from prism_gateway.e2b.records import read_record
@@ -98,7 +99,7 @@ async def _wait_for_port(
     connection: Connection, sandbox_id: str, ending: "asyncio.Future[tuple[pb.ExecExit]]"
 ) -> None:
     deadline = Deadline(_START_TIMEOUT_S)
-    delay_s = _PROBE_MIN_S
+    backoff = Backoff(_PROBE_MIN_S, _PROBE_MAX_S, jitter=0)
     while deadline.left_s:
         has_ended = ending.done()
         tunnel = Tunnel(connection, SandboxPort(sandbox_id, PORT))
@@ -115,6 +116,5 @@ async def _wait_for_port(
             if end.reason == "NOT_FOUND":
                 raise RefusedError(502, "run_code needs python3, which the image does not have")
             raise RefusedError(502, f"the interpreter ended with the status {end.exit_code}")
-        await asyncio.wait((ending,), timeout=delay_s)
-        delay_s = min(2 * delay_s, _PROBE_MAX_S)
+        await asyncio.wait((ending,), timeout=backoff.next_s())
     raise RefusedError(504, "the interpreter does not start")

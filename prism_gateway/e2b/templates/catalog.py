@@ -1,13 +1,13 @@
 """Lists the templates that clients have built, with their tags."""
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
 import msgspec
+from cachetools import FIFOCache
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
@@ -66,7 +66,7 @@ class Catalog:
     def __init__(self) -> None:
         #: A cache of the template labels of images, by digest, without commands. The entry of an
         #: ordinary image is empty.
-        self._cache: OrderedDict[str, Details | None] = OrderedDict()
+        self._cache: FIFOCache[str, Details | None] = FIFOCache(_CACHE_SIZE)
         self._requests = asyncio.Semaphore(_REQUESTS_MAX)
 
     async def find(
@@ -119,8 +119,6 @@ class Catalog:
                     start_directory="",
                 )
             self._cache[image.digest] = details
-            if len(self._cache) > _CACHE_SIZE:
-                self._cache.popitem(last=False)
         return self._cache[image.digest]
 
 

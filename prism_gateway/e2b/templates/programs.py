@@ -15,6 +15,7 @@ from prism_client.aio.operations import commands
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.streams.execs import ExecStream
+from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
@@ -128,7 +129,7 @@ class TemplateSettings:
         if not ready:
             return
         probe = ["/bin/bash", "-l", "-c", ready]
-        delay_s = _PROBE_MIN_S
+        backoff = Backoff(_PROBE_MIN_S, _PROBE_MAX_S, jitter=0)
 
         async def check() -> int | None:
             return (
@@ -137,9 +138,8 @@ class TemplateSettings:
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_READY_TIMEOUT_S):
-                while await check_hedged(check, _READY_TIMEOUT_S):
-                    await asyncio.sleep(delay_s)
-                    delay_s = min(2 * delay_s, _PROBE_MAX_S)
+                while await check_hedged(check, _READY_TIMEOUT_S):  # noqa: ASYNC110 - a poll
+                    await asyncio.sleep(backoff.next_s())
                 return
         raise RefusedError(
             504, f"the program of the template is not ready after {_READY_TIMEOUT_S:g} s"

@@ -45,8 +45,9 @@ MODULES = {
     "prism_control.node.leader": ("time", "random"),
     "prism_agent.cluster.lease": ("time",),
     "prism_agent.cluster.rescue": ("time",),
-    "prism_agent.cluster.session": ("time", "secrets", "random"),
+    "prism_agent.cluster.session": ("time", "secrets"),
     "prism_agent.sandboxes.leases": ("time",),
+    "prism_contract.backoff": ("random",),
 }
 FAULTS_S = (8.0, 25.0)
 HEALED_MAX_S = 60.0

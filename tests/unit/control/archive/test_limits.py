@@ -196,7 +196,7 @@ async def test_unreadable_parts_do_not_keep_later_ones_from_expiring(
     leader.machine.histories.archive.load([part(0)[0], part(1)[0]], ())
     monkeypatch.setattr(archiver, "_WAITING_MAX", 1)
     monkeypatch.setattr(own, "_start", begin := Mock())
-    own._pauses_s["expire", "log-0"] = 1
+    own._failures["expire", "log-0"] = 1
     own._clean_up(2 * NOW_MS)
     assert ("expire", "log-1") in [it.args[:2] for it in begin.call_args_list]
 
