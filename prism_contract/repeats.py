@@ -1,13 +1,18 @@
-"""What clients and nodes share to repeat a call after the loss of a node (docs/adr/0251)."""
+"""What clients and servers share to repeat a call: retry classes and ids (docs/adr/0251)."""
 
 import copy
 import zlib
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, Final, TypeVar
 
+from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from prism.retry.v1 import retry_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
 
@@ -26,6 +31,50 @@ FileChange = (
     | pb.MoveFileRequest
     | pb.RemoveFileRequest
 )
+#: The reasons that mean: the object of a removal does not exist.
+_MISSING: Final = frozenset(
+    {
+        NotFoundError.reason,
+        "HISTORY_NOT_FOUND",
+        "IMAGE_NOT_FOUND",
+        "RECORDING_NOT_FOUND",
+        "SNAPSHOT_NOT_FOUND",
+    }
+)
+
+
+@cache
+def method_of(kind: Descriptor) -> MethodDescriptor:
+    """Return the method of a request type. The type's file has exactly one such method."""
+    services = kind.file.services_by_name.values()
+    (method,) = (it for service in services for it in service.methods if it.input_type is kind)
+    return method
+
+
+def retry_class(request: Message) -> int:
+    """Return the `prism.retry.v1.RetryClass` that the method of a request declares."""
+    return _declared_class(request.DESCRIPTOR)
+
+
+@cache
+def _declared_class(kind: Descriptor) -> int:
+    options: Any = method_of(kind).GetOptions()
+    return options.Extensions[retry_pb2.retry_class] or retry_pb2.RETRY_CLASS_NEVER
+
+
+def may_repeat(request: Message) -> bool:
+    """Return whether a request may be sent again after an attempt with an unknown outcome."""
+    return retry_class(request) != retry_pb2.RETRY_CLASS_NEVER
+
+
+def reply_if_removed(request: Message, error: PrismError) -> Any:
+    """Return an empty reply if the error only says that a removal's object is gone; else None.
+
+    Use it only after an attempt with an unknown outcome, which may have removed the object.
+    """
+    if error.reason not in _MISSING or retry_class(request) != retry_pb2.RETRY_CLASS_REMOVAL:
+        return None
+    return GetMessageClass(method_of(request.DESCRIPTOR).output_type)()
 
 
 def with_request_id(request: Request) -> Request:

@@ -159,6 +159,12 @@ def retry_age_ms() -> int | None:
     return None if began_s is None else int(1000 * (time.monotonic() - began_s))
 
 
+def is_after_first_attempt(time_s: float) -> bool:
+    """Return whether the current call is a retry that was first sent before a monotonic time."""
+    began_s = first_attempt_s.get()
+    return began_s is not None and began_s < time_s
+
+
 def retry_metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata that passes `retry_age_ms` on."""
     age_ms = retry_age_ms()

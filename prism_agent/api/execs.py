@@ -302,10 +302,14 @@ class AgentService(PortService):
         self, request: sandbox_pb2.KillExecRequest, context: _Context
     ) -> empty_pb2.Empty:
         """Send a signal to all processes of an exec."""
-        execs = self._sandboxes.execs(request.sandbox)
-        number = _validate_signal(request.signal)
-        execs.signal(execs.get(request.exec_id), number, first_only=request.first_process_only)
-        return empty_pb2.Empty()
+
+        async def send() -> empty_pb2.Empty:
+            execs = self._sandboxes.execs(request.sandbox)
+            number = _validate_signal(request.signal)
+            execs.signal(execs.get(request.exec_id), number, first_only=request.first_process_only)
+            return empty_pb2.Empty()
+
+        return await self._once(request, send, "kill", request.exec_id, str(request.signal))
 
     async def ListConnections(
         self, request: sandbox_pb2.ListConnectionsRequest, context: _Context

@@ -5,6 +5,7 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import grpc.aio
@@ -23,6 +24,7 @@ from prism_contract.repeats import FileChange
 from prism_contract.rpc.status import failure_metadata
 from prism_contract.threads import join
 from prism_daemon_base import caller
+from prism_daemon_base.reply_cache import ReplyCache
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = TypeVar(
@@ -42,10 +44,20 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
+        self._replies = ReplyCache()
 
     def _read(self, sandbox_id: str, user: str = "") -> AbstractAsyncContextManager[Files]:
         """Run a file call that changes nothing. The sandbox may be stopped."""
         return self._sandboxes.open_files(sandbox_id, user, accepts_stopped=True)
+
+    def _once(
+        self, request: Any, work: Callable[[], Awaitable[_Response]], *what: str
+    ) -> Awaitable[_Response]:
+        """Run a call, unless this agent has the reply to its request id and its description."""
+        if not request.request_id:
+            return work()
+        key = key_of(validate_request_id(request.request_id), request.sandbox, *what)
+        return self._replies.once(key, work)
 
     async def _change(
         self,
@@ -58,7 +70,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         if request.request_id:
             validate_request_id(request.request_id, "request_id")
         if (gate := self._sandboxes.histories.gate(request.sandbox)) is None:
-            return await self._record(request, context, step, work)
+            change = partial(self._record, request, context, step, work)
+            return await self._once(request, change, *step)
         key = key_of(request.request_id or generate_id("rq"), *step)
         async with gate.turn(key):
             async with _or_pending(context):

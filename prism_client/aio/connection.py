@@ -57,7 +57,7 @@ from prism_contract.errors import (
 )
 from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.regions import HERE, is_region_pattern
-from prism_contract.repeats import with_request_id
+from prism_contract.repeats import may_repeat, reply_if_removed, with_request_id
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
 from prism_contract.rpc.trust import Authorities, UntrustedError
@@ -232,8 +232,8 @@ class Connection:
     ) -> Any:
         """Make a call, and retry it while it fails with temporary errors.
 
-        A retry sends the same request again, so the request must have a request id or be
-        idempotent.
+        The request gets an id if it has none. After an attempt with an unknown outcome, the retry
+        class of the method decides whether the request is sent again.
 
         Args:
             method: Returns the method to call, such as `lambda stubs: stubs.nodes.ListNodes`.
@@ -281,6 +281,8 @@ class Connection:
             if is_refused := link.refused(error):
                 continue
             attempts.has_failed = True
+            if unknown_outcome and (reply := reply_if_removed(request, error)) is not None:
+                return reply
             if error.reason == StepPendingError.reason:
                 await asyncio.sleep(limits.RECONNECT_MIN_S)
                 deadline = Deadline(deadline.time_s)
@@ -304,6 +306,9 @@ class Connection:
             # Other errors come from the leader or from a limit, which a new link must not evade.
             if error.status_code in _LINK_FAILED or error.reason == DiskFullError.reason:
                 self.discard_link(link)
+            if unknown_outcome and not may_repeat(request):
+                error.message += "; the call may have taken effect, so it was not repeated"
+                raise error
             await asyncio.sleep(delay_s)
 
     async def pages(

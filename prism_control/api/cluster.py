@@ -30,7 +30,7 @@ from prism_control.api.member_removal import Members, remove_member
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_leader
 from prism_control.calls.context import wait_for_writes
-from prism_control.calls.forward import Context, Forwarder, accept_missing, time_left_s
+from prism_control.calls.forward import Context, Forwarder, time_left_s
 from prism_control.data.histories.protection import cluster_warnings
 from prism_control.data.records import redundancy
 from prism_control.state.commands import Command
@@ -250,7 +250,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.DeleteControlNodeResponse:
         """Remove a member, and the node of its own agent."""
         validation.check_reference(request.control_node, "control_node")
-        return await self._view.forwarder.call(request, context, self._remove, accept_missing)
+        return await self._view.forwarder.call(request, context, self._remove)
 
     async def _remove(
         self, request: cluster_pb2.DeleteControlNodeRequest, left_s: float

@@ -36,7 +36,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing, time_left_s
+from prism_control.calls.forward import Context, time_left_s
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.histories import protection, readers
 from prism_control.data.histories.episodes import Found, Searcher, encoded, episode_of, find_history
@@ -222,10 +222,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         found = await self._resolve(await self._owner(context), request.sandbox)
         # All attempts use the id: after the removal, the name can mean an older history.
         return await self._api.forwarder.call(
-            pb.DeleteHistoryRequest(sandbox=found.row.id),
+            pb.DeleteHistoryRequest(sandbox=found.row.id, request_id=request.request_id),
             context,
             lambda request, _left_s: self._delete(request, context),
-            accept_missing,
         )
 
     async def _delete(self, request: pb.DeleteHistoryRequest, context: Context) -> empty_pb2.Empty:

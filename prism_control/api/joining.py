@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from cachetools import LRUCache
 from google.protobuf import empty_pb2
 from prism.cluster.v1 import join_pb2 as pb
 from prism.cluster.v1 import join_pb2_grpc
@@ -21,6 +22,7 @@ from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import timestamp
 from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import (
+    JOIN_TOKENS_MAX,
     Admission,
     AdmitAgent,
     JoinToken,
@@ -28,7 +30,7 @@ from prism_control.state.joining import (
     RemoveJoinTokens,
 )
 from prism_control.state.tokens import MACHINE_PREFIX, OPERATOR, PutToken, TokenRow
-from prism_daemon_base import tokens
+from prism_daemon_base import caller, tokens
 
 #: How long a join token is valid if the request has no `ttl`.
 _TTL_DEFAULT_S: Final = 3600.0
@@ -64,6 +66,8 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         self._authority = authority
         self._confirm = confirm
         self._cluster_id = cluster_id
+        #: By digest: the monotonic time at which this member has created a join token.
+        self._created_s: LRUCache[bytes, float] = LRUCache(JOIN_TOKENS_MAX)
 
     async def CreateJoinToken(
         self, request: pb.CreateJoinTokenRequest, context: Context
@@ -90,6 +94,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                 expire_ms,
                 authority=tls.fingerprint(),
             )
+            self._created_s[token.digest] = time.monotonic()
             await commit(self._api, PutJoinToken(token, _wall_ms()), _COMMAND_BYTES)
             return pb.CreateJoinTokenResponse(
                 secret=with_fingerprint(secret, tls.fingerprint()), expire_time=timestamp(expire_ms)
@@ -100,11 +105,16 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
     async def RevokeJoinTokens(
         self, request: pb.RevokeJoinTokensRequest, context: Context
     ) -> empty_pb2.Empty:
-        """Revoke the join tokens that operators have created."""
+        """Revoke the join tokens that operators have created before the call's first attempt."""
 
         async def revoke(request: pb.RevokeJoinTokensRequest, left_s: float) -> empty_pb2.Empty:
             rows = self._api.machine().joining.tokens.values()
-            digests = tuple(each.digest for each in rows if not each.member)
+            newer = {
+                digest
+                for digest, create_s in self._created_s.items()
+                if caller.is_after_first_attempt(create_s)
+            }
+            digests = tuple(it.digest for it in rows if not it.member and it.digest not in newer)
             await commit(self._api, RemoveJoinTokens(digests), 40 * len(digests))
             return empty_pb2.Empty()
 

@@ -9,7 +9,7 @@ from prism.node.v1 import node_group_pb2_grpc
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.names import validate_name
 from prism_control.calls.context import ApiContext, commit, latest_machine
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
@@ -112,7 +112,7 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
             await commit(self._api, RemoveNodeGroup(request.name), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
 
 def _check_complete(group: pb.NodeGroup, stored: pb.NodeGroup) -> None:

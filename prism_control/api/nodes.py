@@ -21,7 +21,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing, time_left_s
+from prism_control.calls.forward import Context, time_left_s
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data.histories.protection import lag_of_node
 from prism_control.encoding.rows import duration, node_proto
@@ -213,7 +213,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
     async def DrainNode(
         self, request: node_pb2.DrainNodeRequest, context: Context

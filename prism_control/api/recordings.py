@@ -16,7 +16,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data import records
 from prism_control.data.recordings import (
@@ -78,7 +78,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
             await records.remove_names(self._api, versions)
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
     async def _read(self, context: Context) -> tuple[Machine, str]:
         machine = await latest_machine(self._api, context)

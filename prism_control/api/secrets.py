@@ -34,7 +34,7 @@ from prism_control.calls.context import (
     latest_machine,
     wait_for_members,
 )
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
@@ -163,7 +163,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
 
 def _find(machine: Machine, name: str) -> pb.Secret:

@@ -21,7 +21,7 @@ from prism_control.calls.context import (
     full_name,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import format_size
 from prism_control.calls.waiter import wait_for_pending_deletes
@@ -122,7 +122,7 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
 
 def _network_directory(machine: Machine) -> str:

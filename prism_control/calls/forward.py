@@ -2,32 +2,34 @@
 
 import asyncio
 import contextvars
-import functools
+import hashlib
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
-from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
+from prism.retry.v1 import retry_pb2
 
 from prism_contract import trace_context
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import (
     DeadlineError,
     NoLeaderError,
-    NotFoundError,
     NotLeaderError,
     OutcomeUnknownError,
     PrismError,
 )
+from prism_contract.names import validate_request_id
+from prism_contract.repeats import may_repeat, method_of, reply_if_removed, retry_class
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.calls.leader_stream import LeaderStream
 from prism_daemon_base import caller
 from prism_daemon_base.caller import ORIGIN, PROJECT, client
 from prism_daemon_base.grpc_server.deadlines import Deadlines
 from prism_daemon_base.notifier import Notifier
+from prism_daemon_base.reply_cache import ReplyCache
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)
@@ -63,10 +65,8 @@ SAFE_TO_RESEND: Final = frozenset({"NOT_LEADER", "NO_LEADER", "OUTCOME_UNKNOWN",
 NOT_PROPOSED: Final = frozenset(
     {"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS", "CREATE_RATE_EXCEEDED"}
 )
-#: Errors that mean: the object of a delete does not exist.
-_MISSING: Final = frozenset(
-    {NotFoundError.reason, "HISTORY_NOT_FOUND", "RECORDING_NOT_FOUND", "SNAPSHOT_NOT_FOUND"}
-)
+#: The retry classes whose replies the leader keeps.
+_CACHED: Final = (retry_pb2.RETRY_CLASS_CACHED, retry_pb2.RETRY_CLASS_REMOVAL)
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is
 #: smaller than that of `SandboxWaiter`, whose error has more details.
 _DEADLINE_MARGIN_S: Final = 0.02
@@ -132,18 +132,6 @@ def _return_or_raise(outcome: Response | PrismError) -> Response:
     return outcome
 
 
-def accept_missing(outcome: Any) -> Any:
-    """Treat NOT_FOUND as success after an earlier attempt of a delete that may have succeeded.
-
-    Pass this as `resolve_retry` to `Forwarder.call`. The response is then empty.
-    """
-    if not isinstance(outcome, PrismError):
-        return outcome
-    if outcome.reason not in _MISSING:
-        raise outcome
-    return b""
-
-
 class Forwarder:
     """Serves writes here or on the leader, and tries again when the leader changes.
 
@@ -156,6 +144,7 @@ class Forwarder:
         self._view = view
         self._pool = pool
         self._deadlines = Deadlines()
+        self._replies = ReplyCache()
         self._stream: LeaderStream | None = None
         self._stream_tasks: set[asyncio.Task[None]] = set()
 
@@ -174,7 +163,8 @@ class Forwarder:
     ) -> Response:
         """Serve a write, and return its response. A forwarded call returns it as encoded bytes.
 
-        The request may be sent more than once, so it needs a request id or must be idempotent.
+        The retry class of its method says whether the request may be sent more than once, and
+        whether a repeat gets the first reply without a call of `local`.
 
         Args:
             request: The request.
@@ -205,7 +195,8 @@ class Forwarder:
             begun = None
             try:
                 if here is not None:
-                    outcome = await _attempt(self._deadlines, left_s, here(request, left_s))
+                    work = self._serve(request, here, left_s)
+                    outcome = await _attempt(self._deadlines, left_s, work)
                 elif forwarded:
                     raise not_leader(self._view)
                 elif self._view.leader_api_address:
@@ -215,8 +206,12 @@ class Forwarder:
                 if forwarded or error.reason not in SAFE_TO_RESEND:
                     outcome = _prefer_unknown(error, unknown)
                 elif error.reason == OutcomeUnknownError.reason:
+                    if not may_repeat(request):
+                        raise
                     unknown = error
                     caller.note_failed_attempt(started)
+            if unknown is not None and isinstance(outcome, PrismError):
+                outcome = reply_if_removed(request, outcome) or outcome
             if outcome is not None:
                 return _return_or_raise(outcome) if unknown is None else resolve_retry(outcome)
             # An attempt may take long. Only the time without a leader counts.
@@ -231,6 +226,17 @@ class Forwarder:
         if begun is not None:
             raise _too_late()
         raise unknown or _no_leader(time.monotonic() >= deadline_s)
+
+    def _serve(
+        self, request: Any, local: Callable[[Any, float], Awaitable[Response]], left_s: float
+    ) -> Awaitable[Response]:
+        """Serve a request on this member, unless it has the reply to an earlier attempt."""
+        if retry_class(request) not in _CACHED or not request.request_id:
+            return local(request, left_s)
+        me = caller.identity.get()
+        key = (request.DESCRIPTOR, me.token_id, me.project, validate_request_id(request.request_id))
+        fingerprint = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
+        return self._replies.once(key, lambda: local(request, left_s), fingerprint)
 
     async def leader_channel(self, context: Context) -> grpc.aio.Channel | None:
         """Return the channel for a stream that the leader must serve; None if this member leads.
@@ -262,7 +268,8 @@ class Forwarder:
             task = loop.create_task(self._run_stream(stream), context=contextvars.Context())
             self._stream_tasks.add(task)
             task.add_done_callback(self._stream_tasks.discard)
-        method = _method_of(request.DESCRIPTOR)
+        rpc = method_of(request.DESCRIPTOR)
+        method = f"/{rpc.containing_service.full_name}/{rpc.name}"
         data = request.SerializeToString()
         return stream.call(method, data, forwarded_metadata(metadata), timeout_s)
 
@@ -310,18 +317,6 @@ def not_leader(view: LeaderView, retry_after_s: float = _RETRY_PAUSE_S) -> NotLe
         retry_after_s=retry_after_s,
         metadata={"leader": address} if address else {},
     )
-
-
-@functools.cache
-def _method_of(kind: Descriptor) -> str:
-    """Return the method "/package.Service/Method" for a request type. Each type has one method."""
-    (method,) = [
-        f"/{service.full_name}/{method.name}"
-        for service in kind.file.services_by_name.values()
-        for method in service.methods
-        if method.input_type is kind
-    ]
-    return method
 
 
 async def _attempt(deadlines: Deadlines, timeout_s: float, work: Awaitable[Response]) -> Response:

@@ -1,4 +1,7 @@
-"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0251)."""
+"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0251).
+
+This is for a leader that lacks the first reply: it is new, or the request has no id.
+"""
 
 import time
 from typing import Final
@@ -9,6 +12,12 @@ from prism_daemon_base import caller
 #: The age of a retry lacks its time in transit, and another control node's clock may have given the
 #: object its time. So an object must be older than the first attempt by this much.
 _MARGIN_MS: Final = 2000
+
+
+def may_be_newer_than_call(create_ms: int) -> bool:
+    """Return whether this is a retry, and an object may not have existed at its first attempt."""
+    age_ms = caller.retry_age_ms()
+    return age_ms is not None and create_ms > time.time_ns() // 1_000_000 - age_ms - _MARGIN_MS
 
 
 def check_older_than_call(what: str, create_ms: int) -> None:
@@ -24,10 +33,14 @@ def check_older_than_call(what: str, create_ms: int) -> None:
         WrongStateError: It may be newer. The times cannot prove that the first attempt meant
             another object, so neither success nor NOT_FOUND would be a safe answer.
     """
-    age_ms = caller.retry_age_ms()
-    if age_ms is not None and create_ms > time.time_ns() // 1_000_000 - age_ms - _MARGIN_MS:
-        raise WrongStateError(
-            f"{what} was not removed: the request had to be repeated, and this may be a newer "
-            "object of the same name; check it, and remove it again if it is the one that you mean",
-            reason="NEWER_THAN_REQUEST",
-        )
+    if may_be_newer_than_call(create_ms):
+        raise newer_than_call(what)
+
+
+def newer_than_call(what: str) -> WrongStateError:
+    """Return the error of a retry that spares an object. `what` is its kind and its name."""
+    return WrongStateError(
+        f"{what} was not removed: the request had to be repeated, and this may be a newer "
+        "object of the same name; check it, and remove it again if it is the one that you mean",
+        reason="NEWER_THAN_REQUEST",
+    )

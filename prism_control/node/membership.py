@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 import grpc.aio
+from cachetools import LRUCache
 from prism.raft.v1 import raft_pb2, raft_pb2_grpc
 
 from prism_contract.errors import (
@@ -20,6 +22,7 @@ from prism_contract.errors import (
 from prism_contract.names import shorten
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.status import from_rpc_error
+from prism_control.calls.retried_removals import newer_than_call
 from prism_control.driver.driver import Driver
 from prism_control.driver.replica import Replica
 from prism_control.raft import errors as raft_errors
@@ -28,6 +31,7 @@ from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.raft.membership.configuration import VOTERS_MAX
 from prism_control.raft.types import Member, MemberId
 from prism_control.transport import wire
+from prism_daemon_base import caller
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +63,8 @@ class Membership:
         self._cluster_id = cluster_id
         self._driver = driver
         self._pool = pool
+        #: By name: the monotonic time at which this member has last begun to add a member.
+        self._added_s: LRUCache[str, float] = LRUCache(VOTERS_MAX)
 
     async def join(self, member: Member, command_version: int) -> None:
         """Add a member that asks to join. Repeating the call has no effect.
@@ -106,6 +112,8 @@ class Membership:
                 f"version {used_version}: start it with a newer release of prismd",
                 reason="VERSION_MISMATCH",
             )
+        if not exists:
+            self._added_s[member.name] = time.monotonic()
         change = ConfigurationChange(update=(member,)) if exists else ConfigurationChange((member,))
         await self._run_change(lambda: self._driver.change_members(change))
         logger.info("member %s at %s has joined", member.name, member.raft_address)
@@ -188,9 +196,13 @@ class Membership:
 
         Raises:
             NotFoundError: There is no such member.
-            WrongStateError: It is the last voter, or the others would not be a majority.
+            WrongStateError: It is the last voter, or the others would not be a majority. Or the
+                call is a retry, and the member has joined after its first attempt.
         """
         member = self.find(reference)
+        added_s = self._added_s.get(reference)
+        if added_s is not None and caller.is_after_first_attempt(added_s):
+            raise newer_than_call(f"control node {member.name}")
         change = ConfigurationChange(remove=(member.id,))
         await self._run_change(lambda: self._driver.change_members(change))
         logger.info("member %s was removed", member.name)

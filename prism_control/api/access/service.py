@@ -5,6 +5,7 @@ stores only its digest.
 """
 
 import asyncio
+import hashlib
 import math
 import secrets
 import time
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import grpc.aio
+from cachetools import TTLCache
 from google.protobuf import duration_pb2, empty_pb2
 from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import access_pb2_grpc
@@ -24,7 +26,7 @@ from prism_contract.errors import (
     UnauthenticatedError,
     WrongStateError,
 )
-from prism_contract.names import DEFAULT_PROJECT, generate_id, validate_name
+from prism_contract.names import DEFAULT_PROJECT, validate_name
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.tokens import with_fingerprint
@@ -39,14 +41,22 @@ from prism_control.calls.context import (
     latest_machine,
     require_version,
 )
-from prism_control.calls.forward import Context, accept_missing, forwarded_metadata
+from prism_control.calls.forward import Context, forwarded_metadata
+from prism_control.calls.retried_removals import check_older_than_call, may_be_newer_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.specs import plain_name
-from prism_control.state.tokens import PROJECT_TOKENS_MAX, PutToken, RemoveToken, TokenRow
+from prism_control.state.tokens import (
+    PROJECT_TOKENS_MAX,
+    TOKENS_MAX,
+    PutToken,
+    RemoveToken,
+    TokenRow,
+)
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Role
+from prism_daemon_base.reply_cache import KEPT_S
 
 _ROLES: Final = frozenset(map(int, Role))
 #: How long ListTokens waits for the other control nodes.
@@ -84,6 +94,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._other_apis = other_apis
         #: The new tokens that wait for their commit, by id. They count for a project's limit.
         self._creating: dict[str, TokenRow] = {}
+        #: By id: the digest of the secret of each token that this member has recently created.
+        self._created: TTLCache[str, bytes] = TTLCache(TOKENS_MAX, KEPT_S)
         #: Held while the key for tickets is made, so that no call replaces the key of another.
         self._ticket_key_lock = asyncio.Lock()
 
@@ -114,17 +126,46 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
 
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
-            self._check_new(request.name, project)
-            key = generate_id("tk")
+            key = self._token_id(request)
+            is_repeat = self._has_created(key)
+            if not is_repeat:
+                self._check_new(request.name, project)
             project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             self._creating[key] = row
+            self._created.pop(key, None)
             try:
-                return await self._put(PutToken(row), secret)
+                # The first secret is stored nowhere, so a repeat replaces it.
+                response = await self._put(PutToken(row, rotate=is_repeat), secret)
             finally:
-                del self._creating[key]
+                self._creating.pop(key, None)
+            self._created[key] = row.digest
+            return response
 
+        request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, create)
+
+    def _token_id(self, request: pb.CreateTokenRequest) -> str:
+        """Return the id of a new token. Each leader gets the same id for a repeated request."""
+        me = caller.identity.get()
+        scope = f"{self._api.region()} {me.token_id} {me.project} ".encode()
+        digest = hashlib.sha256(scope + request.SerializeToString(deterministic=True))
+        return f"tk-{digest.hexdigest()[:20]}"
+
+    def _has_created(self, token_id: str) -> bool:
+        """Return whether an earlier attempt of the current call has created a token.
+
+        Raises:
+            WrongStateError: It has, and another call has revoked or rotated the token since then.
+        """
+        machine = self._api.machine()
+        row = machine.tokens.rows.get(token_id)
+        digest = self._created.get(token_id)
+        if digest is not None and (row is None or row.digest != digest):
+            raise WrongStateError(
+                f"this request has created the token {token_id}, which was then revoked or rotated"
+            )
+        return row is not None and row.create_ms > machine.now_ms - 1000 * KEPT_S
 
     async def RotateToken(
         self, request: pb.RotateTokenRequest, context: Context
@@ -160,14 +201,18 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         await latest_machine(self._api, context)
         # All attempts use the id: after the removal, the name can mean a token of another project.
         found, _ = self._find(request.token)
-        by_id = pb.RevokeTokenRequest(token=found.id)
+        # But only the leader knows whether a retry has revoked an earlier token of this name.
+        if not may_be_newer_than_call(found.create_ms):
+            request = pb.RevokeTokenRequest(token=found.id, request_id=request.request_id)
 
         async def revoke(request: pb.RevokeTokenRequest, left_s: float) -> empty_pb2.Empty:
             row, _ = self._find(request.token)
+            if row.id != request.token:
+                check_older_than_call(f"token {request.token}", row.create_ms)
             await self._api.submit(RemoveToken(row.id), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(by_id, context, revoke, accept_missing)
+        return await self._api.forwarder.call(request, context, revoke)
 
     async def EndLogin(self, request: pb.EndLoginRequest, context: Context) -> empty_pb2.Empty:
         """Remove the caller's token, if it comes from a login with the identity provider."""

@@ -26,7 +26,7 @@ from prism_control.calls.context import (
     require_version,
     wait_for_members,
 )
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
@@ -78,7 +78,7 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
             await self._api.submit(command, request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
     async def ListLogins(
         self, request: image_pb2.ListLoginsRequest, context: Context

@@ -14,7 +14,6 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
-    PrismError,
     WrongStateError,
 )
 from prism_contract.image_names import SHARED, add_owner, parse_image, snapshot_name
@@ -212,7 +211,6 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             request,
             context,
             lambda request, _left_s: self._remove(request, context),
-            _accept_removed,
         )
 
     async def _remove(
@@ -357,17 +355,6 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, SHARED if shared else image_owner(machine)
-
-
-def _accept_removed(
-    outcome: image_pb2.DeleteImageResponse | PrismError,
-) -> image_pb2.DeleteImageResponse:
-    """Treat a missing image as success, because an earlier attempt may have removed it."""
-    if not isinstance(outcome, PrismError):
-        return outcome
-    if outcome.reason != "IMAGE_NOT_FOUND":
-        raise outcome
-    return image_pb2.DeleteImageResponse()
 
 
 def _has_expected_digest(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:

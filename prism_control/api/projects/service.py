@@ -25,7 +25,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.data.quota import stored_amounts
@@ -165,7 +165,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, propose, accept_missing)
+        return await self._api.forwarder.call(request, context, propose)
 
     async def GetProject(self, request: pb.GetProjectRequest, context: Context) -> pb.Project:
         """Return a project with its usage. Only the leader knows the sizes of open logs."""

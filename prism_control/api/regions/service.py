@@ -33,7 +33,7 @@ from prism_contract.rpc import tls, trust
 from prism_contract.rpc.channels import ChannelPool, open_without_client_certificate
 from prism_contract.tokens import split_token
 from prism_control.calls.context import ApiContext, commit, wait_for_members
-from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.regions.directory import (
     OwnRegion,
@@ -305,7 +305,7 @@ class RegionServicer(
             await commit(self._api, LeaveRegions(), 50)
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove, accept_missing)
+        return await self._api.forwarder.call(request, context, remove)
 
     async def _send_row(self, region: RegionRow, row: RegionRow) -> None:
         request = pb.ExchangeRegionRequest(regions=encode_regions((row,)))

@@ -18,7 +18,7 @@ from prism_control.calls.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.calls.forward import Context, accept_missing, time_left_s
+from prism_control.calls.forward import Context, time_left_s
 from prism_control.data import records
 from prism_control.data.copies.regions import OtherRegions
 from prism_control.data.copies.sources import not_found
@@ -141,7 +141,6 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             request,
             context,
             lambda request, _left_s: self._delete(request, context),
-            accept_missing,
         )
 
     async def _delete(

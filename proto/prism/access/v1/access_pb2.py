@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/access/v1/access.proto\x12\x0fprism.access.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8f\x02\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x04 \x01(\t\x12/\n\x0b\x63reate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x31\n\rlast_use_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06region\x18\x08 \x01(\t\x12\x11\n\tsuspended\x18\t \x01(\x08\"\x80\x01\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"L\n\x13\x43reateTokenResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.prism.access.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\"+\n\x11ListTokensRequest\x12\x16\n\x0elocal_use_only\x18\x01 \x01(\x08\"<\n\x12ListTokensResponse\x12&\n\x06tokens\x18\x01 \x03(\x0b\x32\x16.prism.access.v1.Token\"K\n\x12RotateTokenRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"#\n\x12RevokeTokenRequest\x12\r\n\x05token\x18\x01 \x01(\t\"\x11\n\x0f\x45ndLoginRequest\"\x12\n\x10GetCallerRequest\"\xa8\x01\n\x06\x43\x61ller\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x03 \x01(\t\x12\x17\n\x0ftokens_required\x18\x04 \x01(\x08\x12/\n\x0b\x65xpire_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08token_id\x18\x06 \x01(\t\"`\n\x17\x43reatePortTicketRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\x05\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"[\n\x18\x43reatePortTicketResponse\x12\x0e\n\x06ticket\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*_\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_VIEWER\x10\x01\x12\r\n\tROLE_USER\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x12\x11\n\rROLE_OPERATOR\x10\x04\x32\xb9\x06\n\rAccessService\x12o\n\x0b\x43reateToken\x12#.prism.access.v1.CreateTokenRequest\x1a$.prism.access.v1.CreateTokenResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\"\n/v1/tokens:\x01*\x12i\n\nListTokens\x12\".prism.access.v1.ListTokensRequest\x1a#.prism.access.v1.ListTokensResponse\"\x12\x82\xd3\xe4\x93\x02\x0c\x12\n/v1/tokens\x12~\n\x0bRotateToken\x12#.prism.access.v1.RotateTokenRequest\x1a$.prism.access.v1.CreateTokenResponse\"$\x82\xd3\xe4\x93\x02\x1e\"\x19/v1/tokens/{token}:rotate:\x01*\x12\x66\n\x0bRevokeToken\x12#.prism.access.v1.RevokeTokenRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/tokens/{token}\x12_\n\x08\x45ndLogin\x12 .prism.access.v1.EndLoginRequest\x1a\x16.google.protobuf.Empty\"\x19\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/logins:end:\x01*\x12[\n\tGetCaller\x12!.prism.access.v1.GetCallerRequest\x1a\x17.prism.access.v1.Caller\"\x12\x82\xd3\xe4\x93\x02\x0c\x12\n/v1/caller\x12\xa5\x01\n\x10\x43reatePortTicket\x12(.prism.access.v1.CreatePortTicketRequest\x1a).prism.access.v1.CreatePortTicketResponse\"<\x82\xd3\xe4\x93\x02\x36\"1/v1/sandboxes/{sandbox}/ports/{port}:createTicket:\x01*b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/access/v1/access.proto\x12\x0fprism.access.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\"\x8f\x02\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x04 \x01(\t\x12/\n\x0b\x63reate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x31\n\rlast_use_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06region\x18\x08 \x01(\t\x12\x11\n\tsuspended\x18\t \x01(\x08\"\x94\x01\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"L\n\x13\x43reateTokenResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.prism.access.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\"+\n\x11ListTokensRequest\x12\x16\n\x0elocal_use_only\x18\x01 \x01(\x08\"<\n\x12ListTokensResponse\x12&\n\x06tokens\x18\x01 \x03(\x0b\x32\x16.prism.access.v1.Token\"K\n\x12RotateTokenRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"7\n\x12RevokeTokenRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x11\n\x0f\x45ndLoginRequest\"\x12\n\x10GetCallerRequest\"\xa8\x01\n\x06\x43\x61ller\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.prism.access.v1.Role\x12\x0f\n\x07project\x18\x03 \x01(\t\x12\x17\n\x0ftokens_required\x18\x04 \x01(\x08\x12/\n\x0b\x65xpire_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08token_id\x18\x06 \x01(\t\"`\n\x17\x43reatePortTicketRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\x05\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"[\n\x18\x43reatePortTicketResponse\x12\x0e\n\x06ticket\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*_\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_VIEWER\x10\x01\x12\r\n\tROLE_USER\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x12\x11\n\rROLE_OPERATOR\x10\x04\x32\xd6\x06\n\rAccessService\x12s\n\x0b\x43reateToken\x12#.prism.access.v1.CreateTokenRequest\x1a$.prism.access.v1.CreateTokenResponse\"\x19\xa0\xea%\x02\x82\xd3\xe4\x93\x02\x0f\"\n/v1/tokens:\x01*\x12m\n\nListTokens\x12\".prism.access.v1.ListTokensRequest\x1a#.prism.access.v1.ListTokensResponse\"\x16\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x0c\x12\n/v1/tokens\x12\x82\x01\n\x0bRotateToken\x12#.prism.access.v1.RotateTokenRequest\x1a$.prism.access.v1.CreateTokenResponse\"(\xa0\xea%\x05\x82\xd3\xe4\x93\x02\x1e\"\x19/v1/tokens/{token}:rotate:\x01*\x12j\n\x0bRevokeToken\x12#.prism.access.v1.RevokeTokenRequest\x1a\x16.google.protobuf.Empty\"\x1e\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x14*\x12/v1/tokens/{token}\x12\x63\n\x08\x45ndLogin\x12 .prism.access.v1.EndLoginRequest\x1a\x16.google.protobuf.Empty\"\x1d\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/logins:end:\x01*\x12_\n\tGetCaller\x12!.prism.access.v1.GetCallerRequest\x1a\x17.prism.access.v1.Caller\"\x16\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x0c\x12\n/v1/caller\x12\xa9\x01\n\x10\x43reatePortTicket\x12(.prism.access.v1.CreatePortTicketRequest\x1a).prism.access.v1.CreatePortTicketResponse\"@\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x36\"1/v1/sandboxes/{sandbox}/ports/{port}:createTicket:\x01*b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,45 +28,45 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.access.v1.access_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_ACCESSSERVICE'].methods_by_name['CreateToken']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['CreateToken']._serialized_options = b'\202\323\344\223\002\017\"\n/v1/tokens:\001*'
+  _globals['_ACCESSSERVICE'].methods_by_name['CreateToken']._serialized_options = b'\240\352%\002\202\323\344\223\002\017\"\n/v1/tokens:\001*'
   _globals['_ACCESSSERVICE'].methods_by_name['ListTokens']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['ListTokens']._serialized_options = b'\202\323\344\223\002\014\022\n/v1/tokens'
+  _globals['_ACCESSSERVICE'].methods_by_name['ListTokens']._serialized_options = b'\240\352%\001\202\323\344\223\002\014\022\n/v1/tokens'
   _globals['_ACCESSSERVICE'].methods_by_name['RotateToken']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['RotateToken']._serialized_options = b'\202\323\344\223\002\036\"\031/v1/tokens/{token}:rotate:\001*'
+  _globals['_ACCESSSERVICE'].methods_by_name['RotateToken']._serialized_options = b'\240\352%\005\202\323\344\223\002\036\"\031/v1/tokens/{token}:rotate:\001*'
   _globals['_ACCESSSERVICE'].methods_by_name['RevokeToken']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['RevokeToken']._serialized_options = b'\202\323\344\223\002\024*\022/v1/tokens/{token}'
+  _globals['_ACCESSSERVICE'].methods_by_name['RevokeToken']._serialized_options = b'\240\352%\004\202\323\344\223\002\024*\022/v1/tokens/{token}'
   _globals['_ACCESSSERVICE'].methods_by_name['EndLogin']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['EndLogin']._serialized_options = b'\202\323\344\223\002\023\"\016/v1/logins:end:\001*'
+  _globals['_ACCESSSERVICE'].methods_by_name['EndLogin']._serialized_options = b'\240\352%\001\202\323\344\223\002\023\"\016/v1/logins:end:\001*'
   _globals['_ACCESSSERVICE'].methods_by_name['GetCaller']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['GetCaller']._serialized_options = b'\202\323\344\223\002\014\022\n/v1/caller'
+  _globals['_ACCESSSERVICE'].methods_by_name['GetCaller']._serialized_options = b'\240\352%\001\202\323\344\223\002\014\022\n/v1/caller'
   _globals['_ACCESSSERVICE'].methods_by_name['CreatePortTicket']._loaded_options = None
-  _globals['_ACCESSSERVICE'].methods_by_name['CreatePortTicket']._serialized_options = b'\202\323\344\223\0026\"1/v1/sandboxes/{sandbox}/ports/{port}:createTicket:\001*'
-  _globals['_ROLE']._serialized_start=1278
-  _globals['_ROLE']._serialized_end=1373
-  _globals['_TOKEN']._serialized_start=174
-  _globals['_TOKEN']._serialized_end=445
-  _globals['_CREATETOKENREQUEST']._serialized_start=448
-  _globals['_CREATETOKENREQUEST']._serialized_end=576
-  _globals['_CREATETOKENRESPONSE']._serialized_start=578
-  _globals['_CREATETOKENRESPONSE']._serialized_end=654
-  _globals['_LISTTOKENSREQUEST']._serialized_start=656
-  _globals['_LISTTOKENSREQUEST']._serialized_end=699
-  _globals['_LISTTOKENSRESPONSE']._serialized_start=701
-  _globals['_LISTTOKENSRESPONSE']._serialized_end=761
-  _globals['_ROTATETOKENREQUEST']._serialized_start=763
-  _globals['_ROTATETOKENREQUEST']._serialized_end=838
-  _globals['_REVOKETOKENREQUEST']._serialized_start=840
-  _globals['_REVOKETOKENREQUEST']._serialized_end=875
-  _globals['_ENDLOGINREQUEST']._serialized_start=877
-  _globals['_ENDLOGINREQUEST']._serialized_end=894
-  _globals['_GETCALLERREQUEST']._serialized_start=896
-  _globals['_GETCALLERREQUEST']._serialized_end=914
-  _globals['_CALLER']._serialized_start=917
-  _globals['_CALLER']._serialized_end=1085
-  _globals['_CREATEPORTTICKETREQUEST']._serialized_start=1087
-  _globals['_CREATEPORTTICKETREQUEST']._serialized_end=1183
-  _globals['_CREATEPORTTICKETRESPONSE']._serialized_start=1185
-  _globals['_CREATEPORTTICKETRESPONSE']._serialized_end=1276
-  _globals['_ACCESSSERVICE']._serialized_start=1376
-  _globals['_ACCESSSERVICE']._serialized_end=2201
+  _globals['_ACCESSSERVICE'].methods_by_name['CreatePortTicket']._serialized_options = b'\240\352%\001\202\323\344\223\0026\"1/v1/sandboxes/{sandbox}/ports/{port}:createTicket:\001*'
+  _globals['_ROLE']._serialized_start=1346
+  _globals['_ROLE']._serialized_end=1441
+  _globals['_TOKEN']._serialized_start=202
+  _globals['_TOKEN']._serialized_end=473
+  _globals['_CREATETOKENREQUEST']._serialized_start=476
+  _globals['_CREATETOKENREQUEST']._serialized_end=624
+  _globals['_CREATETOKENRESPONSE']._serialized_start=626
+  _globals['_CREATETOKENRESPONSE']._serialized_end=702
+  _globals['_LISTTOKENSREQUEST']._serialized_start=704
+  _globals['_LISTTOKENSREQUEST']._serialized_end=747
+  _globals['_LISTTOKENSRESPONSE']._serialized_start=749
+  _globals['_LISTTOKENSRESPONSE']._serialized_end=809
+  _globals['_ROTATETOKENREQUEST']._serialized_start=811
+  _globals['_ROTATETOKENREQUEST']._serialized_end=886
+  _globals['_REVOKETOKENREQUEST']._serialized_start=888
+  _globals['_REVOKETOKENREQUEST']._serialized_end=943
+  _globals['_ENDLOGINREQUEST']._serialized_start=945
+  _globals['_ENDLOGINREQUEST']._serialized_end=962
+  _globals['_GETCALLERREQUEST']._serialized_start=964
+  _globals['_GETCALLERREQUEST']._serialized_end=982
+  _globals['_CALLER']._serialized_start=985
+  _globals['_CALLER']._serialized_end=1153
+  _globals['_CREATEPORTTICKETREQUEST']._serialized_start=1155
+  _globals['_CREATEPORTTICKETREQUEST']._serialized_end=1251
+  _globals['_CREATEPORTTICKETRESPONSE']._serialized_start=1253
+  _globals['_CREATEPORTTICKETRESPONSE']._serialized_end=1344
+  _globals['_ACCESSSERVICE']._serialized_start=1444
+  _globals['_ACCESSSERVICE']._serialized_end=2298
 # @@protoc_insertion_point(module_scope)

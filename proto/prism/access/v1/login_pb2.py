@@ -16,9 +16,10 @@ _sym_db = _symbol_database.Default()
 from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from prism.access.v1 import access_pb2 as prism_dot_access_dot_v1_dot_access__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bprism/access/v1/login.proto\x12\x0fprism.access.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cprism/access/v1/access.proto\"\x19\n\x17GetLoginProviderRequest\"3\n\rLoginProvider\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cloopback_uri\x18\x02 \x01(\t\"P\n\x11StartLoginRequest\x12\x14\n\x0credirect_uri\x18\x01 \x01(\t\x12\r\n\x05state\x18\x02 \x01(\t\x12\x16\n\x0e\x63ode_challenge\x18\x03 \x01(\t\"\xa0\x01\n\x12StartLoginResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x11\n\tuser_code\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65vice_code\x18\x03 \x01(\t\x12+\n\x08interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12(\n\x05valid\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\"N\n\x11\x41uthorizationCode\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x15\n\rcode_verifier\x18\x02 \x01(\t\x12\x14\n\x0credirect_uri\x18\x03 \x01(\t\"\x9b\x01\n\x12\x46inishLoginRequest\x12;\n\rauthorization\x18\x01 \x01(\x0b\x32\".prism.access.v1.AuthorizationCodeH\x00\x12\x15\n\x0b\x64\x65vice_code\x18\x02 \x01(\tH\x00\x12\x17\n\rrefresh_token\x18\x03 \x01(\tH\x00\x12\x0f\n\x07project\x18\x04 \x01(\tB\x07\n\x05proof\"\xab\x01\n\x13\x46inishLoginResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.prism.access.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x15\n\rrefresh_token\x18\x03 \x01(\t\x12\x16\n\x0eother_projects\x18\x04 \x03(\t\x12.\n\x0bretry_delay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration2\xf3\x02\n\x0cLoginService\x12w\n\x10GetLoginProvider\x12(.prism.access.v1.GetLoginProviderRequest\x1a\x1e.prism.access.v1.LoginProvider\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/loginProvider\x12r\n\nStartLogin\x12\".prism.access.v1.StartLoginRequest\x1a#.prism.access.v1.StartLoginResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\"\x10/v1/logins:start:\x01*\x12v\n\x0b\x46inishLogin\x12#.prism.access.v1.FinishLoginRequest\x1a$.prism.access.v1.FinishLoginResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\"\x11/v1/logins:finish:\x01*b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bprism/access/v1/login.proto\x12\x0fprism.access.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cprism/access/v1/access.proto\x1a\x1aprism/retry/v1/retry.proto\"\x19\n\x17GetLoginProviderRequest\"3\n\rLoginProvider\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cloopback_uri\x18\x02 \x01(\t\"P\n\x11StartLoginRequest\x12\x14\n\x0credirect_uri\x18\x01 \x01(\t\x12\r\n\x05state\x18\x02 \x01(\t\x12\x16\n\x0e\x63ode_challenge\x18\x03 \x01(\t\"\xa0\x01\n\x12StartLoginResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x11\n\tuser_code\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65vice_code\x18\x03 \x01(\t\x12+\n\x08interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12(\n\x05valid\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\"N\n\x11\x41uthorizationCode\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x15\n\rcode_verifier\x18\x02 \x01(\t\x12\x14\n\x0credirect_uri\x18\x03 \x01(\t\"\x9b\x01\n\x12\x46inishLoginRequest\x12;\n\rauthorization\x18\x01 \x01(\x0b\x32\".prism.access.v1.AuthorizationCodeH\x00\x12\x15\n\x0b\x64\x65vice_code\x18\x02 \x01(\tH\x00\x12\x17\n\rrefresh_token\x18\x03 \x01(\tH\x00\x12\x0f\n\x07project\x18\x04 \x01(\tB\x07\n\x05proof\"\xab\x01\n\x13\x46inishLoginResponse\x12%\n\x05token\x18\x01 \x01(\x0b\x32\x16.prism.access.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x15\n\rrefresh_token\x18\x03 \x01(\t\x12\x16\n\x0eother_projects\x18\x04 \x03(\t\x12.\n\x0bretry_delay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration2\xff\x02\n\x0cLoginService\x12{\n\x10GetLoginProvider\x12(.prism.access.v1.GetLoginProviderRequest\x1a\x1e.prism.access.v1.LoginProvider\"\x1d\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/loginProvider\x12v\n\nStartLogin\x12\".prism.access.v1.StartLoginRequest\x1a#.prism.access.v1.StartLoginResponse\"\x1f\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x15\"\x10/v1/logins:start:\x01*\x12z\n\x0b\x46inishLogin\x12#.prism.access.v1.FinishLoginRequest\x1a$.prism.access.v1.FinishLoginResponse\" \xa0\xea%\x01\x82\xd3\xe4\x93\x02\x16\"\x11/v1/logins:finish:\x01*b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,25 +27,25 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.access.v1.login_pb2',
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LOGINSERVICE'].methods_by_name['GetLoginProvider']._loaded_options = None
-  _globals['_LOGINSERVICE'].methods_by_name['GetLoginProvider']._serialized_options = b'\202\323\344\223\002\023\022\021/v1/loginProvider'
+  _globals['_LOGINSERVICE'].methods_by_name['GetLoginProvider']._serialized_options = b'\240\352%\001\202\323\344\223\002\023\022\021/v1/loginProvider'
   _globals['_LOGINSERVICE'].methods_by_name['StartLogin']._loaded_options = None
-  _globals['_LOGINSERVICE'].methods_by_name['StartLogin']._serialized_options = b'\202\323\344\223\002\025\"\020/v1/logins:start:\001*'
+  _globals['_LOGINSERVICE'].methods_by_name['StartLogin']._serialized_options = b'\240\352%\001\202\323\344\223\002\025\"\020/v1/logins:start:\001*'
   _globals['_LOGINSERVICE'].methods_by_name['FinishLogin']._loaded_options = None
-  _globals['_LOGINSERVICE'].methods_by_name['FinishLogin']._serialized_options = b'\202\323\344\223\002\026\"\021/v1/logins:finish:\001*'
-  _globals['_GETLOGINPROVIDERREQUEST']._serialized_start=140
-  _globals['_GETLOGINPROVIDERREQUEST']._serialized_end=165
-  _globals['_LOGINPROVIDER']._serialized_start=167
-  _globals['_LOGINPROVIDER']._serialized_end=218
-  _globals['_STARTLOGINREQUEST']._serialized_start=220
-  _globals['_STARTLOGINREQUEST']._serialized_end=300
-  _globals['_STARTLOGINRESPONSE']._serialized_start=303
-  _globals['_STARTLOGINRESPONSE']._serialized_end=463
-  _globals['_AUTHORIZATIONCODE']._serialized_start=465
-  _globals['_AUTHORIZATIONCODE']._serialized_end=543
-  _globals['_FINISHLOGINREQUEST']._serialized_start=546
-  _globals['_FINISHLOGINREQUEST']._serialized_end=701
-  _globals['_FINISHLOGINRESPONSE']._serialized_start=704
-  _globals['_FINISHLOGINRESPONSE']._serialized_end=875
-  _globals['_LOGINSERVICE']._serialized_start=878
-  _globals['_LOGINSERVICE']._serialized_end=1249
+  _globals['_LOGINSERVICE'].methods_by_name['FinishLogin']._serialized_options = b'\240\352%\001\202\323\344\223\002\026\"\021/v1/logins:finish:\001*'
+  _globals['_GETLOGINPROVIDERREQUEST']._serialized_start=168
+  _globals['_GETLOGINPROVIDERREQUEST']._serialized_end=193
+  _globals['_LOGINPROVIDER']._serialized_start=195
+  _globals['_LOGINPROVIDER']._serialized_end=246
+  _globals['_STARTLOGINREQUEST']._serialized_start=248
+  _globals['_STARTLOGINREQUEST']._serialized_end=328
+  _globals['_STARTLOGINRESPONSE']._serialized_start=331
+  _globals['_STARTLOGINRESPONSE']._serialized_end=491
+  _globals['_AUTHORIZATIONCODE']._serialized_start=493
+  _globals['_AUTHORIZATIONCODE']._serialized_end=571
+  _globals['_FINISHLOGINREQUEST']._serialized_start=574
+  _globals['_FINISHLOGINREQUEST']._serialized_end=729
+  _globals['_FINISHLOGINRESPONSE']._serialized_start=732
+  _globals['_FINISHLOGINRESPONSE']._serialized_end=903
+  _globals['_LOGINSERVICE']._serialized_start=906
+  _globals['_LOGINSERVICE']._serialized_end=1289
 # @@protoc_insertion_point(module_scope)

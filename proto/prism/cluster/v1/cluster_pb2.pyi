@@ -419,16 +419,20 @@ class AddControlNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RAFT_ADDRESS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     raft_address: _builtins.str
     """Raft address of the new control node, as host:port."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
         raft_address: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_address", b"raft_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_address", b"raft_address", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -443,22 +447,26 @@ class DeleteControlNodeRequest(_message.Message):
     CONTROL_NODE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     KEEP_NODE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     control_node: _builtins.str
     """Id or name of the control node."""
     force: _builtins.bool
     """Remove the node of its agent even if it has sandboxes or data. The sandboxes are LOST."""
     keep_node: _builtins.bool
     """Do not remove the node of its agent."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
         control_node: _builtins.str = ...,
         force: _builtins.bool = ...,
         keep_node: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["control_node", b"control_node", "force", b"force", "keep_node", b"keep_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["control_node", b"control_node", "force", b"force", "keep_node", b"keep_node", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

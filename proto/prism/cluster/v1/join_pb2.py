@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bprism/cluster/v1/join.proto\x12\x10prism.cluster.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"[\n\x16\x43reateJoinTokenRequest\x12\x19\n\x11\x66or_control_nodes\x18\x01 \x01(\x08\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"Z\n\x17\x43reateJoinTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x19\n\x17RevokeJoinTokensRequest\"T\n\x10JoinAgentRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ncluster_id\x18\x04 \x01(\t\"=\n\x11JoinAgentResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61uthorities\x18\x02 \x01(\x0c\"t\n\x17SetMachineTokensRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\x12\x17\n\x0foperator_digest\x18\x02 \x01(\x0c\x12\x14\n\x0c\x61gent_digest\x18\x03 \x01(\x0c\x12\x14\n\x0cgiven_digest\x18\x04 \x01(\x0c\"o\n\x13GetAuthorityRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0f\n\x05token\x18\x02 \x01(\tH\x00\x12\x14\n\nsecret_mac\x18\x03 \x01(\x0cH\x00\x12\x13\n\tsignature\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05proof\"O\n\x14GetAuthorityResponse\x12\x11\n\tauthority\x18\x01 \x01(\x0c\x12\x10\n\x08is_final\x18\x02 \x01(\x08\x12\x12\n\nsecret_mac\x18\x03 \x01(\x0c\x32\xad\x03\n\x0bJoinService\x12\x81\x01\n\x0f\x43reateJoinToken\x12(.prism.cluster.v1.CreateJoinTokenRequest\x1a).prism.cluster.v1.CreateJoinTokenResponse\"\x19\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/joinTokens:\x01*\x12m\n\x10RevokeJoinTokens\x12).prism.cluster.v1.RevokeJoinTokensRequest\x1a\x16.google.protobuf.Empty\"\x16\x82\xd3\xe4\x93\x02\x10*\x0e/v1/joinTokens\x12T\n\tJoinAgent\x12\".prism.cluster.v1.JoinAgentRequest\x1a#.prism.cluster.v1.JoinAgentResponse\x12U\n\x10SetMachineTokens\x12).prism.cluster.v1.SetMachineTokensRequest\x1a\x16.google.protobuf.Empty2q\n\x10\x41uthorityService\x12]\n\x0cGetAuthority\x12%.prism.cluster.v1.GetAuthorityRequest\x1a&.prism.cluster.v1.GetAuthorityResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bprism/cluster/v1/join.proto\x12\x10prism.cluster.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\"[\n\x16\x43reateJoinTokenRequest\x12\x19\n\x11\x66or_control_nodes\x18\x01 \x01(\x08\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"Z\n\x17\x43reateJoinTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"-\n\x17RevokeJoinTokensRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"T\n\x10JoinAgentRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ncluster_id\x18\x04 \x01(\t\"=\n\x11JoinAgentResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61uthorities\x18\x02 \x01(\x0c\"t\n\x17SetMachineTokensRequest\x12\x14\n\x0c\x63ontrol_node\x18\x01 \x01(\t\x12\x17\n\x0foperator_digest\x18\x02 \x01(\x0c\x12\x14\n\x0c\x61gent_digest\x18\x03 \x01(\x0c\x12\x14\n\x0cgiven_digest\x18\x04 \x01(\x0c\"o\n\x13GetAuthorityRequest\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\t\x12\x0f\n\x05token\x18\x02 \x01(\tH\x00\x12\x14\n\nsecret_mac\x18\x03 \x01(\x0cH\x00\x12\x13\n\tsignature\x18\x04 \x01(\x0cH\x00\x42\x07\n\x05proof\"O\n\x14GetAuthorityResponse\x12\x11\n\tauthority\x18\x01 \x01(\x0c\x12\x10\n\x08is_final\x18\x02 \x01(\x08\x12\x12\n\nsecret_mac\x18\x03 \x01(\x0c\x32\xc1\x03\n\x0bJoinService\x12\x85\x01\n\x0f\x43reateJoinToken\x12(.prism.cluster.v1.CreateJoinTokenRequest\x1a).prism.cluster.v1.CreateJoinTokenResponse\"\x1d\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/joinTokens:\x01*\x12q\n\x10RevokeJoinTokens\x12).prism.cluster.v1.RevokeJoinTokensRequest\x1a\x16.google.protobuf.Empty\"\x1a\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x10*\x0e/v1/joinTokens\x12Z\n\tJoinAgent\x12\".prism.cluster.v1.JoinAgentRequest\x1a#.prism.cluster.v1.JoinAgentResponse\"\x04\xa0\xea%\x01\x12[\n\x10SetMachineTokens\x12).prism.cluster.v1.SetMachineTokensRequest\x1a\x16.google.protobuf.Empty\"\x04\xa0\xea%\x01\x32w\n\x10\x41uthorityService\x12\x63\n\x0cGetAuthority\x12%.prism.cluster.v1.GetAuthorityRequest\x1a&.prism.cluster.v1.GetAuthorityResponse\"\x04\xa0\xea%\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,27 +28,33 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.cluster.v1.join_pb2',
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_JOINSERVICE'].methods_by_name['CreateJoinToken']._loaded_options = None
-  _globals['_JOINSERVICE'].methods_by_name['CreateJoinToken']._serialized_options = b'\202\323\344\223\002\023\"\016/v1/joinTokens:\001*'
+  _globals['_JOINSERVICE'].methods_by_name['CreateJoinToken']._serialized_options = b'\240\352%\001\202\323\344\223\002\023\"\016/v1/joinTokens:\001*'
   _globals['_JOINSERVICE'].methods_by_name['RevokeJoinTokens']._loaded_options = None
-  _globals['_JOINSERVICE'].methods_by_name['RevokeJoinTokens']._serialized_options = b'\202\323\344\223\002\020*\016/v1/joinTokens'
-  _globals['_CREATEJOINTOKENREQUEST']._serialized_start=173
-  _globals['_CREATEJOINTOKENREQUEST']._serialized_end=264
-  _globals['_CREATEJOINTOKENRESPONSE']._serialized_start=266
-  _globals['_CREATEJOINTOKENRESPONSE']._serialized_end=356
-  _globals['_REVOKEJOINTOKENSREQUEST']._serialized_start=358
-  _globals['_REVOKEJOINTOKENSREQUEST']._serialized_end=383
-  _globals['_JOINAGENTREQUEST']._serialized_start=385
-  _globals['_JOINAGENTREQUEST']._serialized_end=469
-  _globals['_JOINAGENTRESPONSE']._serialized_start=471
-  _globals['_JOINAGENTRESPONSE']._serialized_end=532
-  _globals['_SETMACHINETOKENSREQUEST']._serialized_start=534
-  _globals['_SETMACHINETOKENSREQUEST']._serialized_end=650
-  _globals['_GETAUTHORITYREQUEST']._serialized_start=652
-  _globals['_GETAUTHORITYREQUEST']._serialized_end=763
-  _globals['_GETAUTHORITYRESPONSE']._serialized_start=765
-  _globals['_GETAUTHORITYRESPONSE']._serialized_end=844
-  _globals['_JOINSERVICE']._serialized_start=847
-  _globals['_JOINSERVICE']._serialized_end=1276
-  _globals['_AUTHORITYSERVICE']._serialized_start=1278
-  _globals['_AUTHORITYSERVICE']._serialized_end=1391
+  _globals['_JOINSERVICE'].methods_by_name['RevokeJoinTokens']._serialized_options = b'\240\352%\004\202\323\344\223\002\020*\016/v1/joinTokens'
+  _globals['_JOINSERVICE'].methods_by_name['JoinAgent']._loaded_options = None
+  _globals['_JOINSERVICE'].methods_by_name['JoinAgent']._serialized_options = b'\240\352%\001'
+  _globals['_JOINSERVICE'].methods_by_name['SetMachineTokens']._loaded_options = None
+  _globals['_JOINSERVICE'].methods_by_name['SetMachineTokens']._serialized_options = b'\240\352%\001'
+  _globals['_AUTHORITYSERVICE'].methods_by_name['GetAuthority']._loaded_options = None
+  _globals['_AUTHORITYSERVICE'].methods_by_name['GetAuthority']._serialized_options = b'\240\352%\001'
+  _globals['_CREATEJOINTOKENREQUEST']._serialized_start=201
+  _globals['_CREATEJOINTOKENREQUEST']._serialized_end=292
+  _globals['_CREATEJOINTOKENRESPONSE']._serialized_start=294
+  _globals['_CREATEJOINTOKENRESPONSE']._serialized_end=384
+  _globals['_REVOKEJOINTOKENSREQUEST']._serialized_start=386
+  _globals['_REVOKEJOINTOKENSREQUEST']._serialized_end=431
+  _globals['_JOINAGENTREQUEST']._serialized_start=433
+  _globals['_JOINAGENTREQUEST']._serialized_end=517
+  _globals['_JOINAGENTRESPONSE']._serialized_start=519
+  _globals['_JOINAGENTRESPONSE']._serialized_end=580
+  _globals['_SETMACHINETOKENSREQUEST']._serialized_start=582
+  _globals['_SETMACHINETOKENSREQUEST']._serialized_end=698
+  _globals['_GETAUTHORITYREQUEST']._serialized_start=700
+  _globals['_GETAUTHORITYREQUEST']._serialized_end=811
+  _globals['_GETAUTHORITYRESPONSE']._serialized_start=813
+  _globals['_GETAUTHORITYRESPONSE']._serialized_end=892
+  _globals['_JOINSERVICE']._serialized_start=895
+  _globals['_JOINSERVICE']._serialized_end=1344
+  _globals['_AUTHORITYSERVICE']._serialized_start=1346
+  _globals['_AUTHORITYSERVICE']._serialized_end=1465
 # @@protoc_insertion_point(module_scope)

@@ -14,31 +14,86 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 from prism.sandbox.v1 import sandbox_pb2 as prism_dot_sandbox_dot_v1_dot_sandbox__pb2
 from prism.snapshot.v1 import files_pb2 as prism_dot_snapshot_dot_v1_dot_files__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/direct/v1/direct.proto\x12\x0fprism.direct.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\x1a\x1dprism/snapshot/v1/files.proto\"&\n\x16\x43reateNodeGrantRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"D\n\tNodeGrant\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x16\n\x0e\x63\x65rtified_name\x18\x03 \x01(\t\"3\n\x12\x43reateGrantRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\x05\"s\n\x05Grant\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x16\n\x0e\x63\x65rtified_name\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x03\"y\n\x10\x46indCauseRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x03\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x0e\n\x06status\x18\x05 \x01(\x0c\x12\x14\n\x0chas_answered\x18\x06 \x01(\x08\"#\n\x11\x46indCauseResponse\x12\x0e\n\x06status\x18\x01 \x01(\x0c\x32\x86\x02\n\x0cGrantService\x12J\n\x0b\x43reateGrant\x12#.prism.direct.v1.CreateGrantRequest\x1a\x16.prism.direct.v1.Grant\x12R\n\tFindCause\x12!.prism.direct.v1.FindCauseRequest\x1a\".prism.direct.v1.FindCauseResponse\x12V\n\x0f\x43reateNodeGrant\x12\'.prism.direct.v1.CreateNodeGrantRequest\x1a\x1a.prism.direct.v1.NodeGrant2\x9b\x10\n\rDirectService\x12:\n\x08GetGrant\x12\x16.google.protobuf.Empty\x1a\x16.google.protobuf.Empty\x12I\n\x04\x45xec\x12\x1d.prism.sandbox.v1.ExecRequest\x1a\x1e.prism.sandbox.v1.ExecResponse(\x01\x30\x01\x12U\n\nAttachExec\x12#.prism.sandbox.v1.AttachExecRequest\x1a\x1e.prism.sandbox.v1.ExecResponse(\x01\x30\x01\x12T\n\tListExecs\x12\".prism.sandbox.v1.ListExecsRequest\x1a#.prism.sandbox.v1.ListExecsResponse\x12Y\n\nWatchExecs\x12#.prism.sandbox.v1.WatchExecsRequest\x1a$.prism.sandbox.v1.WatchExecsResponse0\x01\x12G\n\x07GetExec\x12 .prism.sandbox.v1.GetExecRequest\x1a\x1a.prism.sandbox.v1.ExecInfo\x12\x45\n\x08KillExec\x12!.prism.sandbox.v1.KillExecRequest\x1a\x16.google.protobuf.Empty\x12Y\n\nStreamLogs\x12#.prism.sandbox.v1.StreamLogsRequest\x1a$.prism.sandbox.v1.StreamLogsResponse0\x01\x12\x66\n\x0fListConnections\x12(.prism.sandbox.v1.ListConnectionsRequest\x1a).prism.sandbox.v1.ListConnectionsResponse\x12^\n\x0b\x46orwardPort\x12$.prism.sandbox.v1.ForwardPortRequest\x1a%.prism.sandbox.v1.ForwardPortResponse(\x01\x30\x01\x12\x65\n\x0eReverseForward\x12\'.prism.sandbox.v1.ReverseForwardRequest\x1a(.prism.sandbox.v1.ReverseForwardResponse0\x01\x12S\n\x08ReadFile\x12!.prism.sandbox.v1.ReadFileRequest\x1a\".prism.sandbox.v1.ReadFileResponse0\x01\x12M\n\tWriteFile\x12\".prism.sandbox.v1.WriteFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo(\x01\x12T\n\tListFiles\x12\".prism.sandbox.v1.ListFilesRequest\x1a#.prism.sandbox.v1.ListFilesResponse\x12Y\n\nWatchFiles\x12#.prism.sandbox.v1.WatchFilesRequest\x1a$.prism.sandbox.v1.WatchFilesResponse0\x01\x12I\n\x08StatFile\x12!.prism.sandbox.v1.StatFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\x12S\n\rMakeDirectory\x12&.prism.sandbox.v1.MakeDirectoryRequest\x1a\x1a.prism.sandbox.v1.FileInfo\x12I\n\x08MoveFile\x12!.prism.sandbox.v1.MoveFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\x12W\n\nRemoveFile\x12#.prism.sandbox.v1.RemoveFileRequest\x1a$.prism.sandbox.v1.RemoveFileResponse\x12I\n\x08MakeLink\x12!.prism.sandbox.v1.MakeLinkRequest\x1a\x1a.prism.sandbox.v1.FileInfo\x12\\\n\x0bReadArchive\x12$.prism.sandbox.v1.ReadArchiveRequest\x1a%.prism.sandbox.v1.ReadArchiveResponse0\x01\x12_\n\x0cWriteArchive\x12%.prism.sandbox.v1.WriteArchiveRequest\x1a&.prism.sandbox.v1.WriteArchiveResponse(\x01\x12^\n\x0bListChanges\x12%.prism.snapshot.v1.ListChangesRequest\x1a&.prism.snapshot.v1.ListChangesResponse0\x01\x12^\n\x0bReadChanges\x12%.prism.snapshot.v1.ReadChangesRequest\x1a&.prism.snapshot.v1.ReadChangesResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/direct/v1/direct.proto\x12\x0fprism.direct.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1aprism/retry/v1/retry.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\x1a\x1dprism/snapshot/v1/files.proto\"&\n\x16\x43reateNodeGrantRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"D\n\tNodeGrant\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x16\n\x0e\x63\x65rtified_name\x18\x03 \x01(\t\"3\n\x12\x43reateGrantRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\x05\"s\n\x05Grant\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x16\n\x0e\x63\x65rtified_name\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x03\"y\n\x10\x46indCauseRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x03\x12\x0e\n\x06method\x18\x04 \x01(\t\x12\x0e\n\x06status\x18\x05 \x01(\x0c\x12\x14\n\x0chas_answered\x18\x06 \x01(\x08\"#\n\x11\x46indCauseResponse\x12\x0e\n\x06status\x18\x01 \x01(\x0c\x32\x98\x02\n\x0cGrantService\x12P\n\x0b\x43reateGrant\x12#.prism.direct.v1.CreateGrantRequest\x1a\x16.prism.direct.v1.Grant\"\x04\xa0\xea%\x01\x12X\n\tFindCause\x12!.prism.direct.v1.FindCauseRequest\x1a\".prism.direct.v1.FindCauseResponse\"\x04\xa0\xea%\x01\x12\\\n\x0f\x43reateNodeGrant\x12\'.prism.direct.v1.CreateNodeGrantRequest\x1a\x1a.prism.direct.v1.NodeGrant\"\x04\xa0\xea%\x01\x32\xab\x11\n\rDirectService\x12@\n\x08GetGrant\x12\x16.google.protobuf.Empty\x1a\x16.google.protobuf.Empty\"\x04\xa0\xea%\x01\x12O\n\x04\x45xec\x12\x1d.prism.sandbox.v1.ExecRequest\x1a\x1e.prism.sandbox.v1.ExecResponse\"\x04\xa0\xea%\x02(\x01\x30\x01\x12[\n\nAttachExec\x12#.prism.sandbox.v1.AttachExecRequest\x1a\x1e.prism.sandbox.v1.ExecResponse\"\x04\xa0\xea%\x01(\x01\x30\x01\x12Z\n\tListExecs\x12\".prism.sandbox.v1.ListExecsRequest\x1a#.prism.sandbox.v1.ListExecsResponse\"\x04\xa0\xea%\x01\x12_\n\nWatchExecs\x12#.prism.sandbox.v1.WatchExecsRequest\x1a$.prism.sandbox.v1.WatchExecsResponse\"\x04\xa0\xea%\x01\x30\x01\x12M\n\x07GetExec\x12 .prism.sandbox.v1.GetExecRequest\x1a\x1a.prism.sandbox.v1.ExecInfo\"\x04\xa0\xea%\x01\x12K\n\x08KillExec\x12!.prism.sandbox.v1.KillExecRequest\x1a\x16.google.protobuf.Empty\"\x04\xa0\xea%\x02\x12_\n\nStreamLogs\x12#.prism.sandbox.v1.StreamLogsRequest\x1a$.prism.sandbox.v1.StreamLogsResponse\"\x04\xa0\xea%\x01\x30\x01\x12l\n\x0fListConnections\x12(.prism.sandbox.v1.ListConnectionsRequest\x1a).prism.sandbox.v1.ListConnectionsResponse\"\x04\xa0\xea%\x01\x12\x64\n\x0b\x46orwardPort\x12$.prism.sandbox.v1.ForwardPortRequest\x1a%.prism.sandbox.v1.ForwardPortResponse\"\x04\xa0\xea%\x05(\x01\x30\x01\x12k\n\x0eReverseForward\x12\'.prism.sandbox.v1.ReverseForwardRequest\x1a(.prism.sandbox.v1.ReverseForwardResponse\"\x04\xa0\xea%\x05\x30\x01\x12Y\n\x08ReadFile\x12!.prism.sandbox.v1.ReadFileRequest\x1a\".prism.sandbox.v1.ReadFileResponse\"\x04\xa0\xea%\x01\x30\x01\x12S\n\tWriteFile\x12\".prism.sandbox.v1.WriteFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"\x04\xa0\xea%\x02(\x01\x12Z\n\tListFiles\x12\".prism.sandbox.v1.ListFilesRequest\x1a#.prism.sandbox.v1.ListFilesResponse\"\x04\xa0\xea%\x01\x12_\n\nWatchFiles\x12#.prism.sandbox.v1.WatchFilesRequest\x1a$.prism.sandbox.v1.WatchFilesResponse\"\x04\xa0\xea%\x01\x30\x01\x12O\n\x08StatFile\x12!.prism.sandbox.v1.StatFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"\x04\xa0\xea%\x01\x12Y\n\rMakeDirectory\x12&.prism.sandbox.v1.MakeDirectoryRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"\x04\xa0\xea%\x02\x12O\n\x08MoveFile\x12!.prism.sandbox.v1.MoveFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"\x04\xa0\xea%\x02\x12]\n\nRemoveFile\x12#.prism.sandbox.v1.RemoveFileRequest\x1a$.prism.sandbox.v1.RemoveFileResponse\"\x04\xa0\xea%\x02\x12O\n\x08MakeLink\x12!.prism.sandbox.v1.MakeLinkRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"\x04\xa0\xea%\x02\x12\x62\n\x0bReadArchive\x12$.prism.sandbox.v1.ReadArchiveRequest\x1a%.prism.sandbox.v1.ReadArchiveResponse\"\x04\xa0\xea%\x01\x30\x01\x12\x65\n\x0cWriteArchive\x12%.prism.sandbox.v1.WriteArchiveRequest\x1a&.prism.sandbox.v1.WriteArchiveResponse\"\x04\xa0\xea%\x02(\x01\x12\x64\n\x0bListChanges\x12%.prism.snapshot.v1.ListChangesRequest\x1a&.prism.snapshot.v1.ListChangesResponse\"\x04\xa0\xea%\x01\x30\x01\x12\x64\n\x0bReadChanges\x12%.prism.snapshot.v1.ReadChangesRequest\x1a&.prism.snapshot.v1.ReadChangesResponse\"\x04\xa0\xea%\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.direct.v1.direct_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CREATENODEGRANTREQUEST']._serialized_start=141
-  _globals['_CREATENODEGRANTREQUEST']._serialized_end=179
-  _globals['_NODEGRANT']._serialized_start=181
-  _globals['_NODEGRANT']._serialized_end=249
-  _globals['_CREATEGRANTREQUEST']._serialized_start=251
-  _globals['_CREATEGRANTREQUEST']._serialized_end=302
-  _globals['_GRANT']._serialized_start=304
-  _globals['_GRANT']._serialized_end=419
-  _globals['_FINDCAUSEREQUEST']._serialized_start=421
-  _globals['_FINDCAUSEREQUEST']._serialized_end=542
-  _globals['_FINDCAUSERESPONSE']._serialized_start=544
-  _globals['_FINDCAUSERESPONSE']._serialized_end=579
-  _globals['_GRANTSERVICE']._serialized_start=582
-  _globals['_GRANTSERVICE']._serialized_end=844
-  _globals['_DIRECTSERVICE']._serialized_start=847
-  _globals['_DIRECTSERVICE']._serialized_end=2922
+  _globals['_GRANTSERVICE'].methods_by_name['CreateGrant']._loaded_options = None
+  _globals['_GRANTSERVICE'].methods_by_name['CreateGrant']._serialized_options = b'\240\352%\001'
+  _globals['_GRANTSERVICE'].methods_by_name['FindCause']._loaded_options = None
+  _globals['_GRANTSERVICE'].methods_by_name['FindCause']._serialized_options = b'\240\352%\001'
+  _globals['_GRANTSERVICE'].methods_by_name['CreateNodeGrant']._loaded_options = None
+  _globals['_GRANTSERVICE'].methods_by_name['CreateNodeGrant']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['GetGrant']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['GetGrant']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['Exec']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['Exec']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['AttachExec']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['AttachExec']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['ListExecs']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ListExecs']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['WatchExecs']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['WatchExecs']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['GetExec']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['GetExec']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['KillExec']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['KillExec']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['StreamLogs']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['StreamLogs']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['ListConnections']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ListConnections']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['ForwardPort']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ForwardPort']._serialized_options = b'\240\352%\005'
+  _globals['_DIRECTSERVICE'].methods_by_name['ReverseForward']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ReverseForward']._serialized_options = b'\240\352%\005'
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadFile']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadFile']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['WriteFile']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['WriteFile']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['ListFiles']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ListFiles']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['WatchFiles']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['WatchFiles']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['StatFile']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['StatFile']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['MakeDirectory']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['MakeDirectory']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['MoveFile']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['MoveFile']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['RemoveFile']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['RemoveFile']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['MakeLink']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['MakeLink']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadArchive']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadArchive']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['WriteArchive']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['WriteArchive']._serialized_options = b'\240\352%\002'
+  _globals['_DIRECTSERVICE'].methods_by_name['ListChanges']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ListChanges']._serialized_options = b'\240\352%\001'
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadChanges']._loaded_options = None
+  _globals['_DIRECTSERVICE'].methods_by_name['ReadChanges']._serialized_options = b'\240\352%\001'
+  _globals['_CREATENODEGRANTREQUEST']._serialized_start=169
+  _globals['_CREATENODEGRANTREQUEST']._serialized_end=207
+  _globals['_NODEGRANT']._serialized_start=209
+  _globals['_NODEGRANT']._serialized_end=277
+  _globals['_CREATEGRANTREQUEST']._serialized_start=279
+  _globals['_CREATEGRANTREQUEST']._serialized_end=330
+  _globals['_GRANT']._serialized_start=332
+  _globals['_GRANT']._serialized_end=447
+  _globals['_FINDCAUSEREQUEST']._serialized_start=449
+  _globals['_FINDCAUSEREQUEST']._serialized_end=570
+  _globals['_FINDCAUSERESPONSE']._serialized_start=572
+  _globals['_FINDCAUSERESPONSE']._serialized_end=607
+  _globals['_GRANTSERVICE']._serialized_start=610
+  _globals['_GRANTSERVICE']._serialized_end=890
+  _globals['_DIRECTSERVICE']._serialized_start=893
+  _globals['_DIRECTSERVICE']._serialized_end=3112
 # @@protoc_insertion_point(module_scope)

@@ -544,22 +544,26 @@ class DeleteImageRequest(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference or digest of the image. If the image has other references, only this one is removed."""
     node: _builtins.str
     """Id or name of the node. If empty, the image is removed from all nodes that have it."""
     shared: _builtins.bool
     """Remove an image that all projects share, instead of one of the project. Needs the role OPERATOR."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         node: _builtins.str = ...,
         shared: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "request_id", b"request_id", "shared", b"shared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -845,6 +849,7 @@ class CommitSandboxRequest(_message.Message):
     EXCLUDE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
     IS_CACHE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or name of the sandbox, which must be READY, PAUSED or STOPPED."""
     image: _builtins.str
@@ -861,6 +866,8 @@ class CommitSandboxRequest(_message.Message):
     """
     is_cache: _builtins.bool
     """Internal, set by the leader: the node may evict the image when it needs the space."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Instructions of a Dockerfile that change the configuration, such as `CMD ["app"]`: CMD,
@@ -882,10 +889,11 @@ class CommitSandboxRequest(_message.Message):
         exclude: _abc.Iterable[_builtins.str] | None = ...,
         size_bytes_max: _builtins.int = ...,
         is_cache: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "exclude", b"exclude", "image", b"image", "is_cache", b"is_cache", "sandbox", b"sandbox", "settings_json", b"settings_json", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "exclude", b"exclude", "image", b"image", "is_cache", b"is_cache", "request_id", b"request_id", "sandbox", b"sandbox", "settings_json", b"settings_json", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1413,6 +1421,7 @@ class LoginRequest(_message.Message):
     USERNAME_FIELD_NUMBER: _builtins.int
     PASSWORD_FIELD_NUMBER: _builtins.int
     ALL_PROJECTS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     registry: _builtins.str
     """Address of the registry, as host or host:port. Empty means Docker Hub."""
     username: _builtins.str
@@ -1421,6 +1430,8 @@ class LoginRequest(_message.Message):
     """Password or access token. Up to 16 KiB."""
     all_projects: _builtins.bool
     """Let all projects pull images with these credentials. Needs the role OPERATOR."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
@@ -1428,10 +1439,11 @@ class LoginRequest(_message.Message):
         username: _builtins.str = ...,
         password: _builtins.str = ...,
         all_projects: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "password", b"password", "registry", b"registry", "username", b"username"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "password", b"password", "registry", b"registry", "request_id", b"request_id", "username", b"username"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1445,19 +1457,23 @@ class LogoutRequest(_message.Message):
 
     REGISTRY_FIELD_NUMBER: _builtins.int
     ALL_PROJECTS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     registry: _builtins.str
     """Address of the registry, as host or host:port. Empty means Docker Hub."""
     all_projects: _builtins.bool
     """Remove the credentials that all projects use, instead of the project's own. Needs the role OPERATOR."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
         registry: _builtins.str = ...,
         all_projects: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "registry", b"registry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "registry", b"registry", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,9 +18,10 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from prism.node.v1 import node_pb2 as prism_dot_node_dot_v1_dot_node__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/node/v1/node_group.proto\x12\rprism.node.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18prism/node/v1/node.proto\"\xc1\x01\n\x0cNodeInstance\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.prism.node.v1.InstanceState\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x13\n\x0bonly_copies\x18\x05 \x03(\t\x12\x0e\n\x06moving\x18\x06 \x01(\x05\x12\x0f\n\x07staying\x18\x07 \x03(\t\"\x8f\x01\n\rNodeGroupNote\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05ready\x18\x02 \x01(\x05\x12\x10\n\x08starting\x18\x03 \x01(\x05\x12\x0f\n\x07leaving\x18\x04 \x01(\x05\x12\x0f\n\x07waiting\x18\x05 \x01(\x03\x12\x11\n\tdecisions\x18\x06 \x03(\t\"\xc9\x04\n\tNodeGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08provider\x18\x02 \x01(\t\x12\x36\n\x07options\x18\x03 \x03(\x0b\x32%.prism.node.v1.NodeGroup.OptionsEntry\x12\x11\n\tnodes_min\x18\x04 \x01(\x05\x12\x11\n\tnodes_max\x18\x05 \x01(\x05\x12\'\n\x04idle\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05price\x18\x07 \x01(\x03\x12\x30\n\x08\x63\x61pacity\x18\x08 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12/\n\x0b\x63reate_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\n \x01(\t\x12.\n\tinstances\x18\x0b \x03(\x0b\x32\x1b.prism.node.v1.NodeInstance\x12\x30\n\rstart_timeout\x18\x0c \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tschedules\x18\r \x03(\t\x12\r\n\x05limit\x18\x0e \x01(\t\x12\x31\n\x0estart_duration\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12+\n\x05notes\x18\x10 \x03(\x0b\x32\x1c.prism.node.v1.NodeGroupNote\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"A\n\x16\x43reateNodeGroupRequest\x12\'\n\x05group\x18\x01 \x01(\x0b\x32\x18.prism.node.v1.NodeGroup\"#\n\x13GetNodeGroupRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15ListNodeGroupsRequest\"B\n\x16ListNodeGroupsResponse\x12(\n\x06groups\x18\x01 \x03(\x0b\x32\x18.prism.node.v1.NodeGroup\"A\n\x16UpdateNodeGroupRequest\x12\'\n\x05group\x18\x01 \x01(\x0b\x32\x18.prism.node.v1.NodeGroup\"&\n\x16\x44\x65leteNodeGroupRequest\x12\x0c\n\x04name\x18\x01 \x01(\t*\x9e\x01\n\rInstanceState\x12\x1e\n\x1aINSTANCE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15INSTANCE_STATE_WANTED\x10\x01\x12\x1a\n\x16INSTANCE_STATE_LEAVING\x10\x02\x12\x1b\n\x17INSTANCE_STATE_STOPPING\x10\x03\x12\x19\n\x15INSTANCE_STATE_ENDING\x10\x04\x32\xd6\x04\n\x10NodeGroupService\x12m\n\x0f\x43reateNodeGroup\x12%.prism.node.v1.CreateNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\"\x19\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/nodeGroups:\x01*\x12k\n\x0cGetNodeGroup\x12\".prism.node.v1.GetNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/nodeGroups/{name}\x12u\n\x0eListNodeGroups\x12$.prism.node.v1.ListNodeGroupsRequest\x1a%.prism.node.v1.ListNodeGroupsResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/v1/nodeGroups\x12~\n\x0fUpdateNodeGroup\x12%.prism.node.v1.UpdateNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\"*\x82\xd3\xe4\x93\x02$2\x1b/v1/nodeGroups/{group.name}:\x05group\x12o\n\x0f\x44\x65leteNodeGroup\x12%.prism.node.v1.DeleteNodeGroupRequest\x1a\x16.google.protobuf.Empty\"\x1d\x82\xd3\xe4\x93\x02\x17*\x15/v1/nodeGroups/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/node/v1/node_group.proto\x12\rprism.node.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18prism/node/v1/node.proto\x1a\x1aprism/retry/v1/retry.proto\"\xc1\x01\n\x0cNodeInstance\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.prism.node.v1.InstanceState\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x13\n\x0bonly_copies\x18\x05 \x03(\t\x12\x0e\n\x06moving\x18\x06 \x01(\x05\x12\x0f\n\x07staying\x18\x07 \x03(\t\"\x8f\x01\n\rNodeGroupNote\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05ready\x18\x02 \x01(\x05\x12\x10\n\x08starting\x18\x03 \x01(\x05\x12\x0f\n\x07leaving\x18\x04 \x01(\x05\x12\x0f\n\x07waiting\x18\x05 \x01(\x03\x12\x11\n\tdecisions\x18\x06 \x03(\t\"\xc9\x04\n\tNodeGroup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08provider\x18\x02 \x01(\t\x12\x36\n\x07options\x18\x03 \x03(\x0b\x32%.prism.node.v1.NodeGroup.OptionsEntry\x12\x11\n\tnodes_min\x18\x04 \x01(\x05\x12\x11\n\tnodes_max\x18\x05 \x01(\x05\x12\'\n\x04idle\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05price\x18\x07 \x01(\x03\x12\x30\n\x08\x63\x61pacity\x18\x08 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12/\n\x0b\x63reate_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\n \x01(\t\x12.\n\tinstances\x18\x0b \x03(\x0b\x32\x1b.prism.node.v1.NodeInstance\x12\x30\n\rstart_timeout\x18\x0c \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tschedules\x18\r \x03(\t\x12\r\n\x05limit\x18\x0e \x01(\t\x12\x31\n\x0estart_duration\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12+\n\x05notes\x18\x10 \x03(\x0b\x32\x1c.prism.node.v1.NodeGroupNote\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"U\n\x16\x43reateNodeGroupRequest\x12\'\n\x05group\x18\x01 \x01(\x0b\x32\x18.prism.node.v1.NodeGroup\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"#\n\x13GetNodeGroupRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15ListNodeGroupsRequest\"B\n\x16ListNodeGroupsResponse\x12(\n\x06groups\x18\x01 \x03(\x0b\x32\x18.prism.node.v1.NodeGroup\"U\n\x16UpdateNodeGroupRequest\x12\'\n\x05group\x18\x01 \x01(\x0b\x32\x18.prism.node.v1.NodeGroup\x12\x12\n\nrequest_id\x18\x02 \x01(\t\":\n\x16\x44\x65leteNodeGroupRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t*\x9e\x01\n\rInstanceState\x12\x1e\n\x1aINSTANCE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15INSTANCE_STATE_WANTED\x10\x01\x12\x1a\n\x16INSTANCE_STATE_LEAVING\x10\x02\x12\x1b\n\x17INSTANCE_STATE_STOPPING\x10\x03\x12\x19\n\x15INSTANCE_STATE_ENDING\x10\x04\x32\xeb\x04\n\x10NodeGroupService\x12q\n\x0f\x43reateNodeGroup\x12%.prism.node.v1.CreateNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\"\x1d\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x13\"\x0e/v1/nodeGroups:\x01*\x12o\n\x0cGetNodeGroup\x12\".prism.node.v1.GetNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\"!\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/nodeGroups/{name}\x12y\n\x0eListNodeGroups\x12$.prism.node.v1.ListNodeGroupsRequest\x1a%.prism.node.v1.ListNodeGroupsResponse\"\x1a\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x10\x12\x0e/v1/nodeGroups\x12\x82\x01\n\x0fUpdateNodeGroup\x12%.prism.node.v1.UpdateNodeGroupRequest\x1a\x18.prism.node.v1.NodeGroup\".\xa0\xea%\x03\x82\xd3\xe4\x93\x02$2\x1b/v1/nodeGroups/{group.name}:\x05group\x12s\n\x0f\x44\x65leteNodeGroup\x12%.prism.node.v1.DeleteNodeGroupRequest\x1a\x16.google.protobuf.Empty\"!\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x17*\x15/v1/nodeGroups/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -30,37 +31,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODEGROUP_OPTIONSENTRY']._loaded_options = None
   _globals['_NODEGROUP_OPTIONSENTRY']._serialized_options = b'8\001'
   _globals['_NODEGROUPSERVICE'].methods_by_name['CreateNodeGroup']._loaded_options = None
-  _globals['_NODEGROUPSERVICE'].methods_by_name['CreateNodeGroup']._serialized_options = b'\202\323\344\223\002\023\"\016/v1/nodeGroups:\001*'
+  _globals['_NODEGROUPSERVICE'].methods_by_name['CreateNodeGroup']._serialized_options = b'\240\352%\003\202\323\344\223\002\023\"\016/v1/nodeGroups:\001*'
   _globals['_NODEGROUPSERVICE'].methods_by_name['GetNodeGroup']._loaded_options = None
-  _globals['_NODEGROUPSERVICE'].methods_by_name['GetNodeGroup']._serialized_options = b'\202\323\344\223\002\027\022\025/v1/nodeGroups/{name}'
+  _globals['_NODEGROUPSERVICE'].methods_by_name['GetNodeGroup']._serialized_options = b'\240\352%\001\202\323\344\223\002\027\022\025/v1/nodeGroups/{name}'
   _globals['_NODEGROUPSERVICE'].methods_by_name['ListNodeGroups']._loaded_options = None
-  _globals['_NODEGROUPSERVICE'].methods_by_name['ListNodeGroups']._serialized_options = b'\202\323\344\223\002\020\022\016/v1/nodeGroups'
+  _globals['_NODEGROUPSERVICE'].methods_by_name['ListNodeGroups']._serialized_options = b'\240\352%\001\202\323\344\223\002\020\022\016/v1/nodeGroups'
   _globals['_NODEGROUPSERVICE'].methods_by_name['UpdateNodeGroup']._loaded_options = None
-  _globals['_NODEGROUPSERVICE'].methods_by_name['UpdateNodeGroup']._serialized_options = b'\202\323\344\223\002$2\033/v1/nodeGroups/{group.name}:\005group'
+  _globals['_NODEGROUPSERVICE'].methods_by_name['UpdateNodeGroup']._serialized_options = b'\240\352%\003\202\323\344\223\002$2\033/v1/nodeGroups/{group.name}:\005group'
   _globals['_NODEGROUPSERVICE'].methods_by_name['DeleteNodeGroup']._loaded_options = None
-  _globals['_NODEGROUPSERVICE'].methods_by_name['DeleteNodeGroup']._serialized_options = b'\202\323\344\223\002\027*\025/v1/nodeGroups/{name}'
-  _globals['_INSTANCESTATE']._serialized_start=1434
-  _globals['_INSTANCESTATE']._serialized_end=1592
-  _globals['_NODEINSTANCE']._serialized_start=200
-  _globals['_NODEINSTANCE']._serialized_end=393
-  _globals['_NODEGROUPNOTE']._serialized_start=396
-  _globals['_NODEGROUPNOTE']._serialized_end=539
-  _globals['_NODEGROUP']._serialized_start=542
-  _globals['_NODEGROUP']._serialized_end=1127
-  _globals['_NODEGROUP_OPTIONSENTRY']._serialized_start=1081
-  _globals['_NODEGROUP_OPTIONSENTRY']._serialized_end=1127
-  _globals['_CREATENODEGROUPREQUEST']._serialized_start=1129
-  _globals['_CREATENODEGROUPREQUEST']._serialized_end=1194
-  _globals['_GETNODEGROUPREQUEST']._serialized_start=1196
-  _globals['_GETNODEGROUPREQUEST']._serialized_end=1231
-  _globals['_LISTNODEGROUPSREQUEST']._serialized_start=1233
-  _globals['_LISTNODEGROUPSREQUEST']._serialized_end=1256
-  _globals['_LISTNODEGROUPSRESPONSE']._serialized_start=1258
-  _globals['_LISTNODEGROUPSRESPONSE']._serialized_end=1324
-  _globals['_UPDATENODEGROUPREQUEST']._serialized_start=1326
-  _globals['_UPDATENODEGROUPREQUEST']._serialized_end=1391
-  _globals['_DELETENODEGROUPREQUEST']._serialized_start=1393
-  _globals['_DELETENODEGROUPREQUEST']._serialized_end=1431
-  _globals['_NODEGROUPSERVICE']._serialized_start=1595
-  _globals['_NODEGROUPSERVICE']._serialized_end=2193
+  _globals['_NODEGROUPSERVICE'].methods_by_name['DeleteNodeGroup']._serialized_options = b'\240\352%\004\202\323\344\223\002\027*\025/v1/nodeGroups/{name}'
+  _globals['_INSTANCESTATE']._serialized_start=1522
+  _globals['_INSTANCESTATE']._serialized_end=1680
+  _globals['_NODEINSTANCE']._serialized_start=228
+  _globals['_NODEINSTANCE']._serialized_end=421
+  _globals['_NODEGROUPNOTE']._serialized_start=424
+  _globals['_NODEGROUPNOTE']._serialized_end=567
+  _globals['_NODEGROUP']._serialized_start=570
+  _globals['_NODEGROUP']._serialized_end=1155
+  _globals['_NODEGROUP_OPTIONSENTRY']._serialized_start=1109
+  _globals['_NODEGROUP_OPTIONSENTRY']._serialized_end=1155
+  _globals['_CREATENODEGROUPREQUEST']._serialized_start=1157
+  _globals['_CREATENODEGROUPREQUEST']._serialized_end=1242
+  _globals['_GETNODEGROUPREQUEST']._serialized_start=1244
+  _globals['_GETNODEGROUPREQUEST']._serialized_end=1279
+  _globals['_LISTNODEGROUPSREQUEST']._serialized_start=1281
+  _globals['_LISTNODEGROUPSREQUEST']._serialized_end=1304
+  _globals['_LISTNODEGROUPSRESPONSE']._serialized_start=1306
+  _globals['_LISTNODEGROUPSRESPONSE']._serialized_end=1372
+  _globals['_UPDATENODEGROUPREQUEST']._serialized_start=1374
+  _globals['_UPDATENODEGROUPREQUEST']._serialized_end=1459
+  _globals['_DELETENODEGROUPREQUEST']._serialized_start=1461
+  _globals['_DELETENODEGROUPREQUEST']._serialized_end=1519
+  _globals['_NODEGROUPSERVICE']._serialized_start=1683
+  _globals['_NODEGROUPSERVICE']._serialized_end=2302
 # @@protoc_insertion_point(module_scope)

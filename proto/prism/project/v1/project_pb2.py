@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/project/v1/project.proto\x12\x10prism.project.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcd\x03\n\x05Quota\x12\x16\n\tsandboxes\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x1b\n\x0e\x63pu_millicores\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x19\n\x0cmemory_bytes\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x17\n\ndisk_bytes\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x1f\n\x12\x63reates_per_second\x18\x05 \x01(\x03H\x04\x88\x01\x01\x12\x14\n\x07volumes\x18\x06 \x01(\x03H\x05\x88\x01\x01\x12\x13\n\x06images\x18\x07 \x01(\x03H\x06\x88\x01\x01\x12\x18\n\x0bimage_bytes\x18\x08 \x01(\x03H\x07\x88\x01\x01\x12\x16\n\tsnapshots\x18\t \x01(\x03H\x08\x88\x01\x01\x12\x1b\n\x0esnapshot_bytes\x18\n \x01(\x03H\t\x88\x01\x01\x12\x14\n\x07\x64\x65vices\x18\x0b \x01(\x03H\n\x88\x01\x01\x42\x0c\n\n_sandboxesB\x11\n\x0f_cpu_millicoresB\x0f\n\r_memory_bytesB\r\n\x0b_disk_bytesB\x15\n\x13_creates_per_secondB\n\n\x08_volumesB\t\n\x07_imagesB\x0e\n\x0c_image_bytesB\x0c\n\n_snapshotsB\x11\n\x0f_snapshot_bytesB\n\n\x08_devices\"\xd5\x01\n\x0cProjectUsage\x12\x11\n\tsandboxes\x18\x01 \x01(\x03\x12\x16\n\x0e\x63pu_millicores\x18\x02 \x01(\x03\x12\x14\n\x0cmemory_bytes\x18\x03 \x01(\x03\x12\x12\n\ndisk_bytes\x18\x04 \x01(\x03\x12\x0f\n\x07volumes\x18\x05 \x01(\x03\x12\x0e\n\x06images\x18\x06 \x01(\x03\x12\x13\n\x0bimage_bytes\x18\x07 \x01(\x03\x12\x11\n\tsnapshots\x18\x08 \x01(\x03\x12\x16\n\x0esnapshot_bytes\x18\t \x01(\x03\x12\x0f\n\x07\x64\x65vices\x18\n \x01(\x03\"\xae\x03\n\x07Project\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x05quota\x18\x02 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x03 \x01(\x05\x12/\n\x0b\x63reate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\x05usage\x18\x05 \x01(\x0b\x32\x1e.prism.project.v1.ProjectUsage\x12\x0f\n\x07regions\x18\x06 \x01(\t\x12\x11\n\tplacement\x18\x07 \x01(\t\x12\x37\n\x0fusage_elsewhere\x18\x08 \x01(\x0b\x32\x1e.prism.project.v1.ProjectUsage\x12\x1b\n\x13independent_regions\x18\t \x03(\t\x12\x11\n\tdownloads\x18\n \x01(\t\x12\x11\n\tisolation\x18\x0b \x01(\t\x12*\n\x07history\x18\x0c \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\r \x01(\t\x12\x1b\n\x13repeat_with_network\x18\x0e \x01(\x08\"\x99\x02\n\x14\x43reateProjectRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x05quota\x18\x03 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x04 \x01(\x05\x12\x0f\n\x07regions\x18\x05 \x01(\t\x12\x11\n\tplacement\x18\x06 \x01(\t\x12\x11\n\tdownloads\x18\x07 \x01(\t\x12\x11\n\tisolation\x18\x08 \x01(\t\x12*\n\x07history\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\n \x01(\t\x12\x1b\n\x13repeat_with_network\x18\x0b \x01(\x08\"!\n\x11GetProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"<\n\x13ListProjectsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\\\n\x14ListProjectsResponse\x12+\n\x08projects\x18\x01 \x03(\x0b\x32\x19.prism.project.v1.Project\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xa2\x02\n\x14UpdateProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x05quota\x18\x02 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x03 \x01(\x05\x12\x0f\n\x07regions\x18\x04 \x01(\t\x12\x11\n\tplacement\x18\x05 \x01(\t\x12\x11\n\tdownloads\x18\x06 \x01(\t\x12\x11\n\tisolation\x18\x07 \x01(\t\x12*\n\x07history\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\t \x01(\t\x12 \n\x13repeat_with_network\x18\n \x01(\x08H\x00\x88\x01\x01\x42\x16\n\x14_repeat_with_network\"9\n\x14\x44\x65leteProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65lete_data\x18\x02 \x01(\x08\"^\n\x10ListUsageRequest\x12\x11\n\tfirst_day\x18\x01 \x01(\t\x12\x10\n\x08last_day\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"V\n\x11ListUsageResponse\x12(\n\x04\x64\x61ys\x18\x01 \x03(\x0b\x32\x1a.prism.project.v1.DayUsage\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xd8\x01\n\x08\x44\x61yUsage\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\t\x12\x0f\n\x07project\x18\x02 \x01(\t\x12\x0e\n\x06starts\x18\x03 \x01(\x03\x12\x13\n\x0brun_seconds\x18\x04 \x01(\x01\x12\x13\n\x0b\x63pu_seconds\x18\x05 \x01(\x01\x12\x1b\n\x13memory_byte_seconds\x18\x06 \x01(\x03\x12\x19\n\x11\x64isk_byte_seconds\x18\x07 \x01(\x03\x12\x19\n\x11\x63pu_limit_seconds\x18\x08 \x01(\x01\x12!\n\x19memory_limit_byte_seconds\x18\t \x01(\x03\x32\xa8\x05\n\x0eProjectService\x12k\n\rCreateProject\x12&.prism.project.v1.CreateProjectRequest\x1a\x19.prism.project.v1.Project\"\x17\x82\xd3\xe4\x93\x02\x11\"\x0c/v1/projects:\x01*\x12i\n\nGetProject\x12#.prism.project.v1.GetProjectRequest\x1a\x19.prism.project.v1.Project\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/projects/{name}\x12s\n\x0cListProjects\x12%.prism.project.v1.ListProjectsRequest\x1a&.prism.project.v1.ListProjectsResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\x0c/v1/projects\x12r\n\rUpdateProject\x12&.prism.project.v1.UpdateProjectRequest\x1a\x19.prism.project.v1.Project\"\x1e\x82\xd3\xe4\x93\x02\x18\x32\x13/v1/projects/{name}:\x01*\x12g\n\tListUsage\x12\".prism.project.v1.ListUsageRequest\x1a#.prism.project.v1.ListUsageResponse\"\x11\x82\xd3\xe4\x93\x02\x0b\x12\t/v1/usage\x12l\n\rDeleteProject\x12&.prism.project.v1.DeleteProjectRequest\x1a\x16.google.protobuf.Empty\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/v1/projects/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/project/v1/project.proto\x12\x10prism.project.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\"\xcd\x03\n\x05Quota\x12\x16\n\tsandboxes\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x1b\n\x0e\x63pu_millicores\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x19\n\x0cmemory_bytes\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x17\n\ndisk_bytes\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x1f\n\x12\x63reates_per_second\x18\x05 \x01(\x03H\x04\x88\x01\x01\x12\x14\n\x07volumes\x18\x06 \x01(\x03H\x05\x88\x01\x01\x12\x13\n\x06images\x18\x07 \x01(\x03H\x06\x88\x01\x01\x12\x18\n\x0bimage_bytes\x18\x08 \x01(\x03H\x07\x88\x01\x01\x12\x16\n\tsnapshots\x18\t \x01(\x03H\x08\x88\x01\x01\x12\x1b\n\x0esnapshot_bytes\x18\n \x01(\x03H\t\x88\x01\x01\x12\x14\n\x07\x64\x65vices\x18\x0b \x01(\x03H\n\x88\x01\x01\x42\x0c\n\n_sandboxesB\x11\n\x0f_cpu_millicoresB\x0f\n\r_memory_bytesB\r\n\x0b_disk_bytesB\x15\n\x13_creates_per_secondB\n\n\x08_volumesB\t\n\x07_imagesB\x0e\n\x0c_image_bytesB\x0c\n\n_snapshotsB\x11\n\x0f_snapshot_bytesB\n\n\x08_devices\"\xd5\x01\n\x0cProjectUsage\x12\x11\n\tsandboxes\x18\x01 \x01(\x03\x12\x16\n\x0e\x63pu_millicores\x18\x02 \x01(\x03\x12\x14\n\x0cmemory_bytes\x18\x03 \x01(\x03\x12\x12\n\ndisk_bytes\x18\x04 \x01(\x03\x12\x0f\n\x07volumes\x18\x05 \x01(\x03\x12\x0e\n\x06images\x18\x06 \x01(\x03\x12\x13\n\x0bimage_bytes\x18\x07 \x01(\x03\x12\x11\n\tsnapshots\x18\x08 \x01(\x03\x12\x16\n\x0esnapshot_bytes\x18\t \x01(\x03\x12\x0f\n\x07\x64\x65vices\x18\n \x01(\x03\"\xae\x03\n\x07Project\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x05quota\x18\x02 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x03 \x01(\x05\x12/\n\x0b\x63reate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\x05usage\x18\x05 \x01(\x0b\x32\x1e.prism.project.v1.ProjectUsage\x12\x0f\n\x07regions\x18\x06 \x01(\t\x12\x11\n\tplacement\x18\x07 \x01(\t\x12\x37\n\x0fusage_elsewhere\x18\x08 \x01(\x0b\x32\x1e.prism.project.v1.ProjectUsage\x12\x1b\n\x13independent_regions\x18\t \x03(\t\x12\x11\n\tdownloads\x18\n \x01(\t\x12\x11\n\tisolation\x18\x0b \x01(\t\x12*\n\x07history\x18\x0c \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\r \x01(\t\x12\x1b\n\x13repeat_with_network\x18\x0e \x01(\x08\"\x99\x02\n\x14\x43reateProjectRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x05quota\x18\x03 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x04 \x01(\x05\x12\x0f\n\x07regions\x18\x05 \x01(\t\x12\x11\n\tplacement\x18\x06 \x01(\t\x12\x11\n\tdownloads\x18\x07 \x01(\t\x12\x11\n\tisolation\x18\x08 \x01(\t\x12*\n\x07history\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\n \x01(\t\x12\x1b\n\x13repeat_with_network\x18\x0b \x01(\x08\"!\n\x11GetProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"<\n\x13ListProjectsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\\\n\x14ListProjectsResponse\x12+\n\x08projects\x18\x01 \x03(\x0b\x32\x19.prism.project.v1.Project\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xb6\x02\n\x14UpdateProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12&\n\x05quota\x18\x02 \x01(\x0b\x32\x17.prism.project.v1.Quota\x12\x0e\n\x06weight\x18\x03 \x01(\x05\x12\x0f\n\x07regions\x18\x04 \x01(\t\x12\x11\n\tplacement\x18\x05 \x01(\t\x12\x11\n\tdownloads\x18\x06 \x01(\t\x12\x11\n\tisolation\x18\x07 \x01(\t\x12*\n\x07history\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0con_node_loss\x18\t \x01(\t\x12 \n\x13repeat_with_network\x18\n \x01(\x08H\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x0b \x01(\tB\x16\n\x14_repeat_with_network\"M\n\x14\x44\x65leteProjectRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65lete_data\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"^\n\x10ListUsageRequest\x12\x11\n\tfirst_day\x18\x01 \x01(\t\x12\x10\n\x08last_day\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"V\n\x11ListUsageResponse\x12(\n\x04\x64\x61ys\x18\x01 \x03(\x0b\x32\x1a.prism.project.v1.DayUsage\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xd8\x01\n\x08\x44\x61yUsage\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\t\x12\x0f\n\x07project\x18\x02 \x01(\t\x12\x0e\n\x06starts\x18\x03 \x01(\x03\x12\x13\n\x0brun_seconds\x18\x04 \x01(\x01\x12\x13\n\x0b\x63pu_seconds\x18\x05 \x01(\x01\x12\x1b\n\x13memory_byte_seconds\x18\x06 \x01(\x03\x12\x19\n\x11\x64isk_byte_seconds\x18\x07 \x01(\x03\x12\x19\n\x11\x63pu_limit_seconds\x18\x08 \x01(\x01\x12!\n\x19memory_limit_byte_seconds\x18\t \x01(\x03\x32\xc0\x05\n\x0eProjectService\x12o\n\rCreateProject\x12&.prism.project.v1.CreateProjectRequest\x1a\x19.prism.project.v1.Project\"\x1b\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x11\"\x0c/v1/projects:\x01*\x12m\n\nGetProject\x12#.prism.project.v1.GetProjectRequest\x1a\x19.prism.project.v1.Project\"\x1f\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/projects/{name}\x12w\n\x0cListProjects\x12%.prism.project.v1.ListProjectsRequest\x1a&.prism.project.v1.ListProjectsResponse\"\x18\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x0e\x12\x0c/v1/projects\x12v\n\rUpdateProject\x12&.prism.project.v1.UpdateProjectRequest\x1a\x19.prism.project.v1.Project\"\"\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x18\x32\x13/v1/projects/{name}:\x01*\x12k\n\tListUsage\x12\".prism.project.v1.ListUsageRequest\x1a#.prism.project.v1.ListUsageResponse\"\x15\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x0b\x12\t/v1/usage\x12p\n\rDeleteProject\x12&.prism.project.v1.DeleteProjectRequest\x1a\x16.google.protobuf.Empty\"\x1f\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x15*\x13/v1/projects/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,41 +28,41 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.project.v1.project_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PROJECTSERVICE'].methods_by_name['CreateProject']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['CreateProject']._serialized_options = b'\202\323\344\223\002\021\"\014/v1/projects:\001*'
+  _globals['_PROJECTSERVICE'].methods_by_name['CreateProject']._serialized_options = b'\240\352%\003\202\323\344\223\002\021\"\014/v1/projects:\001*'
   _globals['_PROJECTSERVICE'].methods_by_name['GetProject']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['GetProject']._serialized_options = b'\202\323\344\223\002\025\022\023/v1/projects/{name}'
+  _globals['_PROJECTSERVICE'].methods_by_name['GetProject']._serialized_options = b'\240\352%\001\202\323\344\223\002\025\022\023/v1/projects/{name}'
   _globals['_PROJECTSERVICE'].methods_by_name['ListProjects']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['ListProjects']._serialized_options = b'\202\323\344\223\002\016\022\014/v1/projects'
+  _globals['_PROJECTSERVICE'].methods_by_name['ListProjects']._serialized_options = b'\240\352%\001\202\323\344\223\002\016\022\014/v1/projects'
   _globals['_PROJECTSERVICE'].methods_by_name['UpdateProject']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['UpdateProject']._serialized_options = b'\202\323\344\223\002\0302\023/v1/projects/{name}:\001*'
+  _globals['_PROJECTSERVICE'].methods_by_name['UpdateProject']._serialized_options = b'\240\352%\003\202\323\344\223\002\0302\023/v1/projects/{name}:\001*'
   _globals['_PROJECTSERVICE'].methods_by_name['ListUsage']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['ListUsage']._serialized_options = b'\202\323\344\223\002\013\022\t/v1/usage'
+  _globals['_PROJECTSERVICE'].methods_by_name['ListUsage']._serialized_options = b'\240\352%\001\202\323\344\223\002\013\022\t/v1/usage'
   _globals['_PROJECTSERVICE'].methods_by_name['DeleteProject']._loaded_options = None
-  _globals['_PROJECTSERVICE'].methods_by_name['DeleteProject']._serialized_options = b'\202\323\344\223\002\025*\023/v1/projects/{name}'
-  _globals['_QUOTA']._serialized_start=177
-  _globals['_QUOTA']._serialized_end=638
-  _globals['_PROJECTUSAGE']._serialized_start=641
-  _globals['_PROJECTUSAGE']._serialized_end=854
-  _globals['_PROJECT']._serialized_start=857
-  _globals['_PROJECT']._serialized_end=1287
-  _globals['_CREATEPROJECTREQUEST']._serialized_start=1290
-  _globals['_CREATEPROJECTREQUEST']._serialized_end=1571
-  _globals['_GETPROJECTREQUEST']._serialized_start=1573
-  _globals['_GETPROJECTREQUEST']._serialized_end=1606
-  _globals['_LISTPROJECTSREQUEST']._serialized_start=1608
-  _globals['_LISTPROJECTSREQUEST']._serialized_end=1668
-  _globals['_LISTPROJECTSRESPONSE']._serialized_start=1670
-  _globals['_LISTPROJECTSRESPONSE']._serialized_end=1762
-  _globals['_UPDATEPROJECTREQUEST']._serialized_start=1765
-  _globals['_UPDATEPROJECTREQUEST']._serialized_end=2055
-  _globals['_DELETEPROJECTREQUEST']._serialized_start=2057
-  _globals['_DELETEPROJECTREQUEST']._serialized_end=2114
-  _globals['_LISTUSAGEREQUEST']._serialized_start=2116
-  _globals['_LISTUSAGEREQUEST']._serialized_end=2210
-  _globals['_LISTUSAGERESPONSE']._serialized_start=2212
-  _globals['_LISTUSAGERESPONSE']._serialized_end=2298
-  _globals['_DAYUSAGE']._serialized_start=2301
-  _globals['_DAYUSAGE']._serialized_end=2517
-  _globals['_PROJECTSERVICE']._serialized_start=2520
-  _globals['_PROJECTSERVICE']._serialized_end=3200
+  _globals['_PROJECTSERVICE'].methods_by_name['DeleteProject']._serialized_options = b'\240\352%\004\202\323\344\223\002\025*\023/v1/projects/{name}'
+  _globals['_QUOTA']._serialized_start=205
+  _globals['_QUOTA']._serialized_end=666
+  _globals['_PROJECTUSAGE']._serialized_start=669
+  _globals['_PROJECTUSAGE']._serialized_end=882
+  _globals['_PROJECT']._serialized_start=885
+  _globals['_PROJECT']._serialized_end=1315
+  _globals['_CREATEPROJECTREQUEST']._serialized_start=1318
+  _globals['_CREATEPROJECTREQUEST']._serialized_end=1599
+  _globals['_GETPROJECTREQUEST']._serialized_start=1601
+  _globals['_GETPROJECTREQUEST']._serialized_end=1634
+  _globals['_LISTPROJECTSREQUEST']._serialized_start=1636
+  _globals['_LISTPROJECTSREQUEST']._serialized_end=1696
+  _globals['_LISTPROJECTSRESPONSE']._serialized_start=1698
+  _globals['_LISTPROJECTSRESPONSE']._serialized_end=1790
+  _globals['_UPDATEPROJECTREQUEST']._serialized_start=1793
+  _globals['_UPDATEPROJECTREQUEST']._serialized_end=2103
+  _globals['_DELETEPROJECTREQUEST']._serialized_start=2105
+  _globals['_DELETEPROJECTREQUEST']._serialized_end=2182
+  _globals['_LISTUSAGEREQUEST']._serialized_start=2184
+  _globals['_LISTUSAGEREQUEST']._serialized_end=2278
+  _globals['_LISTUSAGERESPONSE']._serialized_start=2280
+  _globals['_LISTUSAGERESPONSE']._serialized_end=2366
+  _globals['_DAYUSAGE']._serialized_start=2369
+  _globals['_DAYUSAGE']._serialized_end=2585
+  _globals['_PROJECTSERVICE']._serialized_start=2588
+  _globals['_PROJECTSERVICE']._serialized_end=3292
 # @@protoc_insertion_point(module_scope)

@@ -451,6 +451,7 @@ class UpdateProjectRequest(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
     REPEAT_WITH_NETWORK_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
@@ -469,6 +470,8 @@ class UpdateProjectRequest(_message.Message):
     """The new default for the loss of a node, as in Project. Empty does not change it."""
     repeat_with_network: _builtins.bool
     """As in Project. Not set: it does not change."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The limits to change."""
@@ -490,10 +493,11 @@ class UpdateProjectRequest(_message.Message):
         history: _duration_pb2.Duration | None = ...,
         on_node_loss: _builtins.str = ...,
         repeat_with_network: _builtins.bool | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network", "history", b"history", "quota", b"quota", "repeat_with_network", b"repeat_with_network"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network", "downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "repeat_with_network", b"repeat_with_network", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network", "downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "repeat_with_network", b"repeat_with_network", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__repeat_with_network: _TypeAlias = _typing.Literal["repeat_with_network"]  # noqa: Y015
     _WhichOneofArgType__repeat_with_network: _TypeAlias = _typing.Literal["_repeat_with_network", b"_repeat_with_network"]  # noqa: Y015
@@ -509,19 +513,23 @@ class DeleteProjectRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     DELETE_DATA_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the project."""
     delete_data: _builtins.bool
     """Also delete its histories, saved images, recordings, secrets and registry logins."""
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         delete_data: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_data", b"delete_data", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_data", b"delete_data", "name", b"name", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

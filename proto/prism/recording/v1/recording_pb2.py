@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"prism/recording/v1/recording.proto\x12\x12prism.recording.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\"\xc4\x01\n\tRecording\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12/\n\x0bupdate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nredundancy\x18\x04 \x01(\x0b\x32\x1a.prism.image.v1.Redundancy\x12\r\n\x05image\x18\x05 \x01(\t\x12\x0f\n\x07problem\x18\x06 \x01(\t\x12\x14\n\x0cnot_recorded\x18\x07 \x03(\t\">\n\x15ListRecordingsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"d\n\x16ListRecordingsResponse\x12\x31\n\nrecordings\x18\x01 \x03(\x0b\x32\x1d.prism.recording.v1.Recording\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"#\n\x13GetRecordingRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"&\n\x16\x44\x65leteRecordingRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\x80\x03\n\x10RecordingService\x12\x7f\n\x0eListRecordings\x12).prism.recording.v1.ListRecordingsRequest\x1a*.prism.recording.v1.ListRecordingsResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/v1/recordings\x12u\n\x0cGetRecording\x12\'.prism.recording.v1.GetRecordingRequest\x1a\x1d.prism.recording.v1.Recording\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/recordings/{name}\x12t\n\x0f\x44\x65leteRecording\x12*.prism.recording.v1.DeleteRecordingRequest\x1a\x16.google.protobuf.Empty\"\x1d\x82\xd3\xe4\x93\x02\x17*\x15/v1/recordings/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"prism/recording/v1/recording.proto\x12\x12prism.recording.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\x1a\x1aprism/retry/v1/retry.proto\"\xc4\x01\n\tRecording\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12/\n\x0bupdate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nredundancy\x18\x04 \x01(\x0b\x32\x1a.prism.image.v1.Redundancy\x12\r\n\x05image\x18\x05 \x01(\t\x12\x0f\n\x07problem\x18\x06 \x01(\t\x12\x14\n\x0cnot_recorded\x18\x07 \x03(\t\">\n\x15ListRecordingsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"d\n\x16ListRecordingsResponse\x12\x31\n\nrecordings\x18\x01 \x03(\x0b\x32\x1d.prism.recording.v1.Recording\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"#\n\x13GetRecordingRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\":\n\x16\x44\x65leteRecordingRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t2\x8d\x03\n\x10RecordingService\x12\x83\x01\n\x0eListRecordings\x12).prism.recording.v1.ListRecordingsRequest\x1a*.prism.recording.v1.ListRecordingsResponse\"\x1a\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x10\x12\x0e/v1/recordings\x12y\n\x0cGetRecording\x12\'.prism.recording.v1.GetRecordingRequest\x1a\x1d.prism.recording.v1.Recording\"!\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/v1/recordings/{name}\x12x\n\x0f\x44\x65leteRecording\x12*.prism.recording.v1.DeleteRecordingRequest\x1a\x16.google.protobuf.Empty\"!\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x17*\x15/v1/recordings/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,21 +28,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.recording.v1.recordin
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RECORDINGSERVICE'].methods_by_name['ListRecordings']._loaded_options = None
-  _globals['_RECORDINGSERVICE'].methods_by_name['ListRecordings']._serialized_options = b'\202\323\344\223\002\020\022\016/v1/recordings'
+  _globals['_RECORDINGSERVICE'].methods_by_name['ListRecordings']._serialized_options = b'\240\352%\001\202\323\344\223\002\020\022\016/v1/recordings'
   _globals['_RECORDINGSERVICE'].methods_by_name['GetRecording']._loaded_options = None
-  _globals['_RECORDINGSERVICE'].methods_by_name['GetRecording']._serialized_options = b'\202\323\344\223\002\027\022\025/v1/recordings/{name}'
+  _globals['_RECORDINGSERVICE'].methods_by_name['GetRecording']._serialized_options = b'\240\352%\001\202\323\344\223\002\027\022\025/v1/recordings/{name}'
   _globals['_RECORDINGSERVICE'].methods_by_name['DeleteRecording']._loaded_options = None
-  _globals['_RECORDINGSERVICE'].methods_by_name['DeleteRecording']._serialized_options = b'\202\323\344\223\002\027*\025/v1/recordings/{name}'
-  _globals['_RECORDING']._serialized_start=179
-  _globals['_RECORDING']._serialized_end=375
-  _globals['_LISTRECORDINGSREQUEST']._serialized_start=377
-  _globals['_LISTRECORDINGSREQUEST']._serialized_end=439
-  _globals['_LISTRECORDINGSRESPONSE']._serialized_start=441
-  _globals['_LISTRECORDINGSRESPONSE']._serialized_end=541
-  _globals['_GETRECORDINGREQUEST']._serialized_start=543
-  _globals['_GETRECORDINGREQUEST']._serialized_end=578
-  _globals['_DELETERECORDINGREQUEST']._serialized_start=580
-  _globals['_DELETERECORDINGREQUEST']._serialized_end=618
-  _globals['_RECORDINGSERVICE']._serialized_start=621
-  _globals['_RECORDINGSERVICE']._serialized_end=1005
+  _globals['_RECORDINGSERVICE'].methods_by_name['DeleteRecording']._serialized_options = b'\240\352%\004\202\323\344\223\002\027*\025/v1/recordings/{name}'
+  _globals['_RECORDING']._serialized_start=207
+  _globals['_RECORDING']._serialized_end=403
+  _globals['_LISTRECORDINGSREQUEST']._serialized_start=405
+  _globals['_LISTRECORDINGSREQUEST']._serialized_end=467
+  _globals['_LISTRECORDINGSRESPONSE']._serialized_start=469
+  _globals['_LISTRECORDINGSRESPONSE']._serialized_end=569
+  _globals['_GETRECORDINGREQUEST']._serialized_start=571
+  _globals['_GETRECORDINGREQUEST']._serialized_end=606
+  _globals['_DELETERECORDINGREQUEST']._serialized_start=608
+  _globals['_DELETERECORDINGREQUEST']._serialized_end=666
+  _globals['_RECORDINGSERVICE']._serialized_start=669
+  _globals['_RECORDINGSERVICE']._serialized_end=1066
 # @@protoc_insertion_point(module_scope)

@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/region/v1/region.proto\x12\x0fprism.region.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xce\x02\n\x06Region\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\x0f\n\x07is_here\x18\x03 \x01(\x08\x12\x35\n\x11last_contact_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\nround_trip\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05nodes\x18\x06 \x01(\x03\x12\x11\n\tsandboxes\x18\x07 \x01(\x03\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0c\n\x04room\x18\t \x01(\x03\x12\x32\n\x0elease_end_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06tokens\x18\x0b \x01(\x03\x12\x10\n\x08projects\x18\x0c \x01(\x03\x12\x11\n\tauthority\x18\r \x01(\t\"\x14\n\x12ListRegionsRequest\"?\n\x13ListRegionsResponse\x12(\n\x07regions\x18\x01 \x03(\x0b\x32\x17.prism.region.v1.Region\"U\n\x11JoinRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12\x0c\n\x04here\x18\x04 \x01(\t\"#\n\x13\x44\x65leteRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\xa5\x01\n\x15\x45xchangeRegionRequest\x12\x19\n\x11\x64irectory_version\x18\x01 \x01(\x0c\x12\x0f\n\x07regions\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x17\n\x0fsummary_version\x18\x04 \x01(\x0c\x12\x15\n\rwants_regions\x18\x05 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x06 \x01(\x05\x12\x11\n\tdirectory\x18\x07 \x01(\x0c\"\xad\x01\n\x16\x45xchangeRegionResponse\x12\x19\n\x11\x64irectory_version\x18\x01 \x01(\x0c\x12\x11\n\tdirectory\x18\x02 \x01(\x0c\x12\x17\n\x0fsummary_version\x18\x03 \x01(\x0c\x12\x0f\n\x07summary\x18\x04 \x01(\x0c\x12\x17\n\x0fregions_version\x18\x05 \x01(\x0c\x12\x0f\n\x07regions\x18\x06 \x01(\x0c\x12\x11\n\twaited_us\x18\x07 \x01(\x05\x32\xcb\x02\n\rRegionService\x12m\n\x0bListRegions\x12#.prism.region.v1.ListRegionsRequest\x1a$.prism.region.v1.ListRegionsResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/regions\x12\x61\n\nJoinRegion\x12\".prism.region.v1.JoinRegionRequest\x1a\x17.prism.region.v1.Region\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/regions:\x01*\x12h\n\x0c\x44\x65leteRegion\x12$.prism.region.v1.DeleteRegionRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/regions/{name}2z\n\x15RegionExchangeService\x12\x61\n\x0e\x45xchangeRegion\x12&.prism.region.v1.ExchangeRegionRequest\x1a\'.prism.region.v1.ExchangeRegionResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/region/v1/region.proto\x12\x0fprism.region.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\"\xce\x02\n\x06Region\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\x0f\n\x07is_here\x18\x03 \x01(\x08\x12\x35\n\x11last_contact_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\nround_trip\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05nodes\x18\x06 \x01(\x03\x12\x11\n\tsandboxes\x18\x07 \x01(\x03\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0c\n\x04room\x18\t \x01(\x03\x12\x32\n\x0elease_end_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06tokens\x18\x0b \x01(\x03\x12\x10\n\x08projects\x18\x0c \x01(\x03\x12\x11\n\tauthority\x18\r \x01(\t\"\x14\n\x12ListRegionsRequest\"?\n\x13ListRegionsResponse\x12(\n\x07regions\x18\x01 \x03(\x0b\x32\x17.prism.region.v1.Region\"i\n\x11JoinRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12\x0c\n\x04here\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"7\n\x13\x44\x65leteRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\xa5\x01\n\x15\x45xchangeRegionRequest\x12\x19\n\x11\x64irectory_version\x18\x01 \x01(\x0c\x12\x0f\n\x07regions\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x17\n\x0fsummary_version\x18\x04 \x01(\x0c\x12\x15\n\rwants_regions\x18\x05 \x01(\x08\x12\x0f\n\x07wait_ms\x18\x06 \x01(\x05\x12\x11\n\tdirectory\x18\x07 \x01(\x0c\"\xad\x01\n\x16\x45xchangeRegionResponse\x12\x19\n\x11\x64irectory_version\x18\x01 \x01(\x0c\x12\x11\n\tdirectory\x18\x02 \x01(\x0c\x12\x17\n\x0fsummary_version\x18\x03 \x01(\x0c\x12\x0f\n\x07summary\x18\x04 \x01(\x0c\x12\x17\n\x0fregions_version\x18\x05 \x01(\x0c\x12\x0f\n\x07regions\x18\x06 \x01(\x0c\x12\x11\n\twaited_us\x18\x07 \x01(\x05\x32\xd7\x02\n\rRegionService\x12q\n\x0bListRegions\x12#.prism.region.v1.ListRegionsRequest\x1a$.prism.region.v1.ListRegionsResponse\"\x17\xa0\xea%\x01\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/regions\x12\x65\n\nJoinRegion\x12\".prism.region.v1.JoinRegionRequest\x1a\x17.prism.region.v1.Region\"\x1a\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/regions:\x01*\x12l\n\x0c\x44\x65leteRegion\x12$.prism.region.v1.DeleteRegionRequest\x1a\x16.google.protobuf.Empty\"\x1e\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x14*\x12/v1/regions/{name}2z\n\x15RegionExchangeService\x12\x61\n\x0e\x45xchangeRegion\x12&.prism.region.v1.ExchangeRegionRequest\x1a\'.prism.region.v1.ExchangeRegionResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,27 +28,27 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.region.v1.region_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REGIONSERVICE'].methods_by_name['ListRegions']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['ListRegions']._serialized_options = b'\202\323\344\223\002\r\022\013/v1/regions'
+  _globals['_REGIONSERVICE'].methods_by_name['ListRegions']._serialized_options = b'\240\352%\001\202\323\344\223\002\r\022\013/v1/regions'
   _globals['_REGIONSERVICE'].methods_by_name['JoinRegion']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['JoinRegion']._serialized_options = b'\202\323\344\223\002\020\"\013/v1/regions:\001*'
+  _globals['_REGIONSERVICE'].methods_by_name['JoinRegion']._serialized_options = b'\240\352%\003\202\323\344\223\002\020\"\013/v1/regions:\001*'
   _globals['_REGIONSERVICE'].methods_by_name['DeleteRegion']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['DeleteRegion']._serialized_options = b'\202\323\344\223\002\024*\022/v1/regions/{name}'
-  _globals['_REGION']._serialized_start=174
-  _globals['_REGION']._serialized_end=508
-  _globals['_LISTREGIONSREQUEST']._serialized_start=510
-  _globals['_LISTREGIONSREQUEST']._serialized_end=530
-  _globals['_LISTREGIONSRESPONSE']._serialized_start=532
-  _globals['_LISTREGIONSRESPONSE']._serialized_end=595
-  _globals['_JOINREGIONREQUEST']._serialized_start=597
-  _globals['_JOINREGIONREQUEST']._serialized_end=682
-  _globals['_DELETEREGIONREQUEST']._serialized_start=684
-  _globals['_DELETEREGIONREQUEST']._serialized_end=719
-  _globals['_EXCHANGEREGIONREQUEST']._serialized_start=722
-  _globals['_EXCHANGEREGIONREQUEST']._serialized_end=887
-  _globals['_EXCHANGEREGIONRESPONSE']._serialized_start=890
-  _globals['_EXCHANGEREGIONRESPONSE']._serialized_end=1063
-  _globals['_REGIONSERVICE']._serialized_start=1066
-  _globals['_REGIONSERVICE']._serialized_end=1397
-  _globals['_REGIONEXCHANGESERVICE']._serialized_start=1399
-  _globals['_REGIONEXCHANGESERVICE']._serialized_end=1521
+  _globals['_REGIONSERVICE'].methods_by_name['DeleteRegion']._serialized_options = b'\240\352%\004\202\323\344\223\002\024*\022/v1/regions/{name}'
+  _globals['_REGION']._serialized_start=202
+  _globals['_REGION']._serialized_end=536
+  _globals['_LISTREGIONSREQUEST']._serialized_start=538
+  _globals['_LISTREGIONSREQUEST']._serialized_end=558
+  _globals['_LISTREGIONSRESPONSE']._serialized_start=560
+  _globals['_LISTREGIONSRESPONSE']._serialized_end=623
+  _globals['_JOINREGIONREQUEST']._serialized_start=625
+  _globals['_JOINREGIONREQUEST']._serialized_end=730
+  _globals['_DELETEREGIONREQUEST']._serialized_start=732
+  _globals['_DELETEREGIONREQUEST']._serialized_end=787
+  _globals['_EXCHANGEREGIONREQUEST']._serialized_start=790
+  _globals['_EXCHANGEREGIONREQUEST']._serialized_end=955
+  _globals['_EXCHANGEREGIONRESPONSE']._serialized_start=958
+  _globals['_EXCHANGEREGIONRESPONSE']._serialized_end=1131
+  _globals['_REGIONSERVICE']._serialized_start=1134
+  _globals['_REGIONSERVICE']._serialized_end=1477
+  _globals['_REGIONEXCHANGESERVICE']._serialized_start=1479
+  _globals['_REGIONEXCHANGESERVICE']._serialized_end=1601
 # @@protoc_insertion_point(module_scope)

@@ -2620,7 +2620,7 @@ class StopSandboxRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     request_id: _builtins.str
-    """Optional idempotency key. Not required, because repeating the call has no further effect."""
+    """Optional idempotency key. Without one, a repeated call can undo another client's start."""
     @_builtins.property
     def grace_period(self) -> _duration_pb2.Duration:
         """Time between SIGTERM and SIGKILL. Default: `SandboxSpec.stop_grace_period`. Maximum: 300 s."""
@@ -3925,6 +3925,7 @@ class KillExecRequest(_message.Message):
     EXEC_ID_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     FIRST_PROCESS_ONLY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     exec_id: _builtins.str
@@ -3935,6 +3936,8 @@ class KillExecRequest(_message.Message):
     """Send the signal only to the command's first process, so that it can shut down its workers
     cleanly.
     """
+    request_id: _builtins.str
+    """Optional idempotency key. A repeated call with the same key gets the first reply."""
     def __init__(
         self,
         *,
@@ -3942,10 +3945,11 @@ class KillExecRequest(_message.Message):
         exec_id: _builtins.str = ...,
         signal: _builtins.int = ...,
         first_process_only: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exec_id", b"exec_id", "first_process_only", b"first_process_only", "sandbox", b"sandbox", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exec_id", b"exec_id", "first_process_only", b"first_process_only", "request_id", b"request_id", "sandbox", b"sandbox", "signal", b"signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4405,7 +4409,9 @@ class WriteFileRequest(_message.Message):
     user: _builtins.str
     """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     @_builtins.property
     def modify_time(self) -> _timestamp_pb2.Timestamp:
         """Modification time of the file. A later message can replace it. If not set, the time at which the
@@ -4645,7 +4651,9 @@ class MakeDirectoryRequest(_message.Message):
     user: _builtins.str
     """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     def __init__(
         self,
         *,
@@ -4684,7 +4692,9 @@ class MoveFileRequest(_message.Message):
     user: _builtins.str
     """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     def __init__(
         self,
         *,
@@ -4722,7 +4732,9 @@ class RemoveFileRequest(_message.Message):
     user: _builtins.str
     """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     def __init__(
         self,
         *,
@@ -4784,7 +4796,9 @@ class MakeLinkRequest(_message.Message):
     user: _builtins.str
     """User whose permissions apply and who owns the link, as in ExecStart. Default: root."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     def __init__(
         self,
         *,
@@ -4944,7 +4958,9 @@ class WriteArchiveRequest(_message.Message):
     owner: _builtins.str
     """User who owns the files, as in ExecStart. Default: the sandbox's user. Not with `keep_owners`."""
     request_id: _builtins.str
-    """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
+    """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
+    restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
     def __init__(
         self,
         *,

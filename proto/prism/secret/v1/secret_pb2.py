@@ -16,9 +16,10 @@ _sym_db = _symbol_database.Default()
 from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/secret/v1/secret.proto\x12\x0fprism.secret.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"y\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x0bupdate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\thas_value\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06header\x18\x05 \x01(\t\"\x84\x01\n\x13\x43reateSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x13\n\x06header\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08readable\x18\x06 \x01(\x08\x42\t\n\x07_header\"\x14\n\x12ListSecretsRequest\"?\n\x13ListSecretsResponse\x12(\n\x07secrets\x18\x01 \x03(\x0b\x32\x17.prism.secret.v1.Secret\"#\n\x13\x44\x65leteSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xcf\x02\n\rSecretService\x12\x65\n\x0c\x43reateSecret\x12$.prism.secret.v1.CreateSecretRequest\x1a\x17.prism.secret.v1.Secret\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/secrets:\x01*\x12m\n\x0bListSecrets\x12#.prism.secret.v1.ListSecretsRequest\x1a$.prism.secret.v1.ListSecretsResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/secrets\x12h\n\x0c\x44\x65leteSecret\x12$.prism.secret.v1.DeleteSecretRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/secrets/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/secret/v1/secret.proto\x12\x0fprism.secret.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\"y\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12/\n\x0bupdate_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\thas_value\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06header\x18\x05 \x01(\t\"\x98\x01\n\x13\x43reateSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x13\n\x06header\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08readable\x18\x06 \x01(\x08\x12\x12\n\nrequest_id\x18\x07 \x01(\tB\t\n\x07_header\"\x14\n\x12ListSecretsRequest\"?\n\x13ListSecretsResponse\x12(\n\x07secrets\x18\x01 \x03(\x0b\x32\x17.prism.secret.v1.Secret\"7\n\x13\x44\x65leteSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t2\xdb\x02\n\rSecretService\x12i\n\x0c\x43reateSecret\x12$.prism.secret.v1.CreateSecretRequest\x1a\x17.prism.secret.v1.Secret\"\x1a\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/secrets:\x01*\x12q\n\x0bListSecrets\x12#.prism.secret.v1.ListSecretsRequest\x1a$.prism.secret.v1.ListSecretsResponse\"\x17\xa0\xea%\x01\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/secrets\x12l\n\x0c\x44\x65leteSecret\x12$.prism.secret.v1.DeleteSecretRequest\x1a\x16.google.protobuf.Empty\"\x1e\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x14*\x12/v1/secrets/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,21 +27,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.secret.v1.secret_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SECRETSERVICE'].methods_by_name['CreateSecret']._loaded_options = None
-  _globals['_SECRETSERVICE'].methods_by_name['CreateSecret']._serialized_options = b'\202\323\344\223\002\020\"\013/v1/secrets:\001*'
+  _globals['_SECRETSERVICE'].methods_by_name['CreateSecret']._serialized_options = b'\240\352%\003\202\323\344\223\002\020\"\013/v1/secrets:\001*'
   _globals['_SECRETSERVICE'].methods_by_name['ListSecrets']._loaded_options = None
-  _globals['_SECRETSERVICE'].methods_by_name['ListSecrets']._serialized_options = b'\202\323\344\223\002\r\022\013/v1/secrets'
+  _globals['_SECRETSERVICE'].methods_by_name['ListSecrets']._serialized_options = b'\240\352%\001\202\323\344\223\002\r\022\013/v1/secrets'
   _globals['_SECRETSERVICE'].methods_by_name['DeleteSecret']._loaded_options = None
-  _globals['_SECRETSERVICE'].methods_by_name['DeleteSecret']._serialized_options = b'\202\323\344\223\002\024*\022/v1/secrets/{name}'
-  _globals['_SECRET']._serialized_start=141
-  _globals['_SECRET']._serialized_end=262
-  _globals['_CREATESECRETREQUEST']._serialized_start=265
-  _globals['_CREATESECRETREQUEST']._serialized_end=397
-  _globals['_LISTSECRETSREQUEST']._serialized_start=399
-  _globals['_LISTSECRETSREQUEST']._serialized_end=419
-  _globals['_LISTSECRETSRESPONSE']._serialized_start=421
-  _globals['_LISTSECRETSRESPONSE']._serialized_end=484
-  _globals['_DELETESECRETREQUEST']._serialized_start=486
-  _globals['_DELETESECRETREQUEST']._serialized_end=521
-  _globals['_SECRETSERVICE']._serialized_start=524
-  _globals['_SECRETSERVICE']._serialized_end=859
+  _globals['_SECRETSERVICE'].methods_by_name['DeleteSecret']._serialized_options = b'\240\352%\004\202\323\344\223\002\024*\022/v1/secrets/{name}'
+  _globals['_SECRET']._serialized_start=169
+  _globals['_SECRET']._serialized_end=290
+  _globals['_CREATESECRETREQUEST']._serialized_start=293
+  _globals['_CREATESECRETREQUEST']._serialized_end=445
+  _globals['_LISTSECRETSREQUEST']._serialized_start=447
+  _globals['_LISTSECRETSREQUEST']._serialized_end=467
+  _globals['_LISTSECRETSRESPONSE']._serialized_start=469
+  _globals['_LISTSECRETSRESPONSE']._serialized_end=532
+  _globals['_DELETESECRETREQUEST']._serialized_start=534
+  _globals['_DELETESECRETREQUEST']._serialized_end=589
+  _globals['_SECRETSERVICE']._serialized_start=592
+  _globals['_SECRETSERVICE']._serialized_end=939
 # @@protoc_insertion_point(module_scope)

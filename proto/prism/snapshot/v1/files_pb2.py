@@ -15,10 +15,11 @@ _sym_db = _symbol_database.Default()
 
 from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 from prism.sandbox.v1 import sandbox_pb2 as prism_dot_sandbox_dot_v1_dot_sandbox__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dprism/snapshot/v1/files.proto\x12\x11prism.snapshot.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"\x8d\x02\n\x06\x43hange\x12\x0c\n\x04path\x18\x01 \x01(\t\x12+\n\x04type\x18\x02 \x01(\x0e\x32\x1d.prism.snapshot.v1.ChangeType\x12-\n\tfile_type\x18\x03 \x01(\x0e\x32\x1a.prism.sandbox.v1.FileType\x12\x10\n\x08raw_path\x18\x04 \x01(\x0c\x12\x31\n\rreplaced_type\x18\x05 \x01(\x0e\x32\x1a.prism.sandbox.v1.FileType\x12\x12\n\nsize_bytes\x18\x06 \x01(\x03\x12/\n\x0bmodify_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07user_id\x18\x0b \x01(\r\"\x99\x01\n\x12ListChangesRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x10\n\x08snapshot\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\t\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x17\n\x0fsince_object_id\x18\x05 \x01(\t\x12\x16\n\x0erequired_paths\x18\x06 \x03(\t\x12\x12\n\nwith_times\x18\n \x01(\x08\"}\n\x13ListChangesResponse\x12*\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x19.prism.snapshot.v1.Change\x12\x16\n\tlast_step\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x0cis_truncated\x18\x03 \x01(\x08\x42\x0c\n\n_last_step\"\xb5\x01\n\x12ReadChangesRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x10\n\x08snapshot\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\t\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x30\n\x06\x66ormat\x18\x05 \x01(\x0e\x32 .prism.snapshot.v1.ChangesFormat\x12\x17\n\x0fsince_object_id\x18\x06 \x01(\t\x12\x14\n\x0cwith_ignored\x18\n \x01(\x08\"#\n\x13ReadChangesResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"I\n\x17ReadSnapshotFileRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x03\":\n\x18ListSnapshotFilesRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"9\n\x17StatSnapshotFileRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"c\n\x1aReadSnapshotArchiveRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\x17\n\x0fwith_privileges\x18\x04 \x01(\x08*\x8b\x01\n\nChangeType\x12\x1b\n\x17\x43HANGE_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43HANGE_TYPE_ADDED\x10\x01\x12\x17\n\x13\x43HANGE_TYPE_CHANGED\x10\x02\x12\x17\n\x13\x43HANGE_TYPE_REMOVED\x10\x03\x12\x17\n\x13\x43HANGE_TYPE_TOUCHED\x10\n*\xae\x01\n\rChangesFormat\x12\x1e\n\x1a\x43HANGES_FORMAT_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43HANGES_FORMAT_PATCH\x10\x01\x12 \n\x1c\x43HANGES_FORMAT_PATCH_AS_TEXT\x10\x02\x12)\n%CHANGES_FORMAT_PATCH_WITHOUT_BINARIES\x10\x03\x12\x16\n\x12\x43HANGES_FORMAT_TAR\x10\x04\x32\xde\x06\n\x13SnapshotFileService\x12s\n\x0bListChanges\x12%.prism.snapshot.v1.ListChangesRequest\x1a&.prism.snapshot.v1.ListChangesResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/changes0\x01\x12~\n\x0bReadChanges\x12%.prism.snapshot.v1.ReadChangesRequest\x1a&.prism.snapshot.v1.ReadChangesResponse\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x10/v1/changes/datab\x04\x64\x61ta0\x01\x12\x92\x01\n\x10ReadSnapshotFile\x12*.prism.snapshot.v1.ReadSnapshotFileRequest\x1a\".prism.sandbox.v1.ReadFileResponse\",\x82\xd3\xe4\x93\x02&\x12\x1e/v1/snapshots/{snapshot}/filesb\x04\x64\x61ta0\x01\x12\x92\x01\n\x11ListSnapshotFiles\x12+.prism.snapshot.v1.ListSnapshotFilesRequest\x1a#.prism.sandbox.v1.ListFilesResponse\"+\x82\xd3\xe4\x93\x02%\x12#/v1/snapshots/{snapshot}/files:list\x12\x87\x01\n\x10StatSnapshotFile\x12*.prism.snapshot.v1.StatSnapshotFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"+\x82\xd3\xe4\x93\x02%\x12#/v1/snapshots/{snapshot}/files:stat\x12\x9d\x01\n\x13ReadSnapshotArchive\x12-.prism.snapshot.v1.ReadSnapshotArchiveRequest\x1a%.prism.sandbox.v1.ReadArchiveResponse\".\x82\xd3\xe4\x93\x02(\x12 /v1/snapshots/{snapshot}/archiveb\x04\x64\x61ta0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dprism/snapshot/v1/files.proto\x12\x11prism.snapshot.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/retry/v1/retry.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"\x8d\x02\n\x06\x43hange\x12\x0c\n\x04path\x18\x01 \x01(\t\x12+\n\x04type\x18\x02 \x01(\x0e\x32\x1d.prism.snapshot.v1.ChangeType\x12-\n\tfile_type\x18\x03 \x01(\x0e\x32\x1a.prism.sandbox.v1.FileType\x12\x10\n\x08raw_path\x18\x04 \x01(\x0c\x12\x31\n\rreplaced_type\x18\x05 \x01(\x0e\x32\x1a.prism.sandbox.v1.FileType\x12\x12\n\nsize_bytes\x18\x06 \x01(\x03\x12/\n\x0bmodify_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07user_id\x18\x0b \x01(\r\"\x99\x01\n\x12ListChangesRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x10\n\x08snapshot\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\t\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x17\n\x0fsince_object_id\x18\x05 \x01(\t\x12\x16\n\x0erequired_paths\x18\x06 \x03(\t\x12\x12\n\nwith_times\x18\n \x01(\x08\"}\n\x13ListChangesResponse\x12*\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x19.prism.snapshot.v1.Change\x12\x16\n\tlast_step\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x0cis_truncated\x18\x03 \x01(\x08\x42\x0c\n\n_last_step\"\xb5\x01\n\x12ReadChangesRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x10\n\x08snapshot\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\t\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x30\n\x06\x66ormat\x18\x05 \x01(\x0e\x32 .prism.snapshot.v1.ChangesFormat\x12\x17\n\x0fsince_object_id\x18\x06 \x01(\t\x12\x14\n\x0cwith_ignored\x18\n \x01(\x08\"#\n\x13ReadChangesResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"I\n\x17ReadSnapshotFileRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x03\":\n\x18ListSnapshotFilesRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"9\n\x17StatSnapshotFileRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"c\n\x1aReadSnapshotArchiveRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\x17\n\x0fwith_privileges\x18\x04 \x01(\x08*\x8b\x01\n\nChangeType\x12\x1b\n\x17\x43HANGE_TYPE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43HANGE_TYPE_ADDED\x10\x01\x12\x17\n\x13\x43HANGE_TYPE_CHANGED\x10\x02\x12\x17\n\x13\x43HANGE_TYPE_REMOVED\x10\x03\x12\x17\n\x13\x43HANGE_TYPE_TOUCHED\x10\n*\xae\x01\n\rChangesFormat\x12\x1e\n\x1a\x43HANGES_FORMAT_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43HANGES_FORMAT_PATCH\x10\x01\x12 \n\x1c\x43HANGES_FORMAT_PATCH_AS_TEXT\x10\x02\x12)\n%CHANGES_FORMAT_PATCH_WITHOUT_BINARIES\x10\x03\x12\x16\n\x12\x43HANGES_FORMAT_TAR\x10\x04\x32\xf7\x06\n\x13SnapshotFileService\x12w\n\x0bListChanges\x12%.prism.snapshot.v1.ListChangesRequest\x1a&.prism.snapshot.v1.ListChangesResponse\"\x17\xa0\xea%\x01\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/changes0\x01\x12\x82\x01\n\x0bReadChanges\x12%.prism.snapshot.v1.ReadChangesRequest\x1a&.prism.snapshot.v1.ReadChangesResponse\"\"\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x18\x12\x10/v1/changes/datab\x04\x64\x61ta0\x01\x12\x96\x01\n\x10ReadSnapshotFile\x12*.prism.snapshot.v1.ReadSnapshotFileRequest\x1a\".prism.sandbox.v1.ReadFileResponse\"0\xa0\xea%\x01\x82\xd3\xe4\x93\x02&\x12\x1e/v1/snapshots/{snapshot}/filesb\x04\x64\x61ta0\x01\x12\x96\x01\n\x11ListSnapshotFiles\x12+.prism.snapshot.v1.ListSnapshotFilesRequest\x1a#.prism.sandbox.v1.ListFilesResponse\"/\xa0\xea%\x01\x82\xd3\xe4\x93\x02%\x12#/v1/snapshots/{snapshot}/files:list\x12\x8b\x01\n\x10StatSnapshotFile\x12*.prism.snapshot.v1.StatSnapshotFileRequest\x1a\x1a.prism.sandbox.v1.FileInfo\"/\xa0\xea%\x01\x82\xd3\xe4\x93\x02%\x12#/v1/snapshots/{snapshot}/files:stat\x12\xa1\x01\n\x13ReadSnapshotArchive\x12-.prism.snapshot.v1.ReadSnapshotArchiveRequest\x1a%.prism.sandbox.v1.ReadArchiveResponse\"2\xa0\xea%\x01\x82\xd3\xe4\x93\x02(\x12 /v1/snapshots/{snapshot}/archiveb\x04\x64\x61ta0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,39 +27,39 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.snapshot.v1.files_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListChanges']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListChanges']._serialized_options = b'\202\323\344\223\002\r\022\013/v1/changes'
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListChanges']._serialized_options = b'\240\352%\001\202\323\344\223\002\r\022\013/v1/changes'
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadChanges']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadChanges']._serialized_options = b'\202\323\344\223\002\030\022\020/v1/changes/datab\004data'
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadChanges']._serialized_options = b'\240\352%\001\202\323\344\223\002\030\022\020/v1/changes/datab\004data'
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotFile']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotFile']._serialized_options = b'\202\323\344\223\002&\022\036/v1/snapshots/{snapshot}/filesb\004data'
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotFile']._serialized_options = b'\240\352%\001\202\323\344\223\002&\022\036/v1/snapshots/{snapshot}/filesb\004data'
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListSnapshotFiles']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListSnapshotFiles']._serialized_options = b'\202\323\344\223\002%\022#/v1/snapshots/{snapshot}/files:list'
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ListSnapshotFiles']._serialized_options = b'\240\352%\001\202\323\344\223\002%\022#/v1/snapshots/{snapshot}/files:list'
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['StatSnapshotFile']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['StatSnapshotFile']._serialized_options = b'\202\323\344\223\002%\022#/v1/snapshots/{snapshot}/files:stat'
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['StatSnapshotFile']._serialized_options = b'\240\352%\001\202\323\344\223\002%\022#/v1/snapshots/{snapshot}/files:stat'
   _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotArchive']._loaded_options = None
-  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotArchive']._serialized_options = b'\202\323\344\223\002(\022 /v1/snapshots/{snapshot}/archiveb\004data'
-  _globals['_CHANGETYPE']._serialized_start=1219
-  _globals['_CHANGETYPE']._serialized_end=1358
-  _globals['_CHANGESFORMAT']._serialized_start=1361
-  _globals['_CHANGESFORMAT']._serialized_end=1535
-  _globals['_CHANGE']._serialized_start=148
-  _globals['_CHANGE']._serialized_end=417
-  _globals['_LISTCHANGESREQUEST']._serialized_start=420
-  _globals['_LISTCHANGESREQUEST']._serialized_end=573
-  _globals['_LISTCHANGESRESPONSE']._serialized_start=575
-  _globals['_LISTCHANGESRESPONSE']._serialized_end=700
-  _globals['_READCHANGESREQUEST']._serialized_start=703
-  _globals['_READCHANGESREQUEST']._serialized_end=884
-  _globals['_READCHANGESRESPONSE']._serialized_start=886
-  _globals['_READCHANGESRESPONSE']._serialized_end=921
-  _globals['_READSNAPSHOTFILEREQUEST']._serialized_start=923
-  _globals['_READSNAPSHOTFILEREQUEST']._serialized_end=996
-  _globals['_LISTSNAPSHOTFILESREQUEST']._serialized_start=998
-  _globals['_LISTSNAPSHOTFILESREQUEST']._serialized_end=1056
-  _globals['_STATSNAPSHOTFILEREQUEST']._serialized_start=1058
-  _globals['_STATSNAPSHOTFILEREQUEST']._serialized_end=1115
-  _globals['_READSNAPSHOTARCHIVEREQUEST']._serialized_start=1117
-  _globals['_READSNAPSHOTARCHIVEREQUEST']._serialized_end=1216
-  _globals['_SNAPSHOTFILESERVICE']._serialized_start=1538
-  _globals['_SNAPSHOTFILESERVICE']._serialized_end=2400
+  _globals['_SNAPSHOTFILESERVICE'].methods_by_name['ReadSnapshotArchive']._serialized_options = b'\240\352%\001\202\323\344\223\002(\022 /v1/snapshots/{snapshot}/archiveb\004data'
+  _globals['_CHANGETYPE']._serialized_start=1247
+  _globals['_CHANGETYPE']._serialized_end=1386
+  _globals['_CHANGESFORMAT']._serialized_start=1389
+  _globals['_CHANGESFORMAT']._serialized_end=1563
+  _globals['_CHANGE']._serialized_start=176
+  _globals['_CHANGE']._serialized_end=445
+  _globals['_LISTCHANGESREQUEST']._serialized_start=448
+  _globals['_LISTCHANGESREQUEST']._serialized_end=601
+  _globals['_LISTCHANGESRESPONSE']._serialized_start=603
+  _globals['_LISTCHANGESRESPONSE']._serialized_end=728
+  _globals['_READCHANGESREQUEST']._serialized_start=731
+  _globals['_READCHANGESREQUEST']._serialized_end=912
+  _globals['_READCHANGESRESPONSE']._serialized_start=914
+  _globals['_READCHANGESRESPONSE']._serialized_end=949
+  _globals['_READSNAPSHOTFILEREQUEST']._serialized_start=951
+  _globals['_READSNAPSHOTFILEREQUEST']._serialized_end=1024
+  _globals['_LISTSNAPSHOTFILESREQUEST']._serialized_start=1026
+  _globals['_LISTSNAPSHOTFILESREQUEST']._serialized_end=1084
+  _globals['_STATSNAPSHOTFILEREQUEST']._serialized_start=1086
+  _globals['_STATSNAPSHOTFILEREQUEST']._serialized_end=1143
+  _globals['_READSNAPSHOTARCHIVEREQUEST']._serialized_start=1145
+  _globals['_READSNAPSHOTARCHIVEREQUEST']._serialized_end=1244
+  _globals['_SNAPSHOTFILESERVICE']._serialized_start=1566
+  _globals['_SNAPSHOTFILESERVICE']._serialized_end=2453
 # @@protoc_insertion_point(module_scope)

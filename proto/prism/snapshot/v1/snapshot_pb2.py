@@ -17,10 +17,11 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 from prism.sandbox.v1 import sandbox_pb2 as prism_dot_sandbox_dot_v1_dot_sandbox__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n prism/snapshot/v1/snapshot.proto\x12\x11prism.snapshot.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"J\n\x0cSnapshotCopy\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tnode_name\x18\x02 \x01(\t\x12\x16\n\x0eis_unreachable\x18\x03 \x01(\x08\"1\n\rSnapshotLayer\x12\x0c\n\x04\x62lob\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\"\xcb\x07\n\x08Snapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05image\x18\x03 \x01(\t\x12\x14\n\x0cimage_digest\x18\x04 \x01(\t\x12\x12\n\ndisk_bytes\x18\x05 \x01(\x03\x12\x12\n\ndata_bytes\x18\x06 \x01(\x03\x12\x12\n\nsandbox_id\x18\x07 \x01(\t\x12\x14\n\x0csandbox_name\x18\x08 \x01(\t\x12\x0e\n\x06parent\x18\t \x01(\t\x12/\n\x0b\x63reate_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x04spec\x18\x0c \x01(\x0b\x32\x1d.prism.sandbox.v1.SandboxSpec\x12/\n\x06\x63opies\x18\r \x03(\x0b\x32\x1f.prism.snapshot.v1.SnapshotCopy\x12\x16\n\x0e\x63ontent_digest\x18\x0f \x01(\t\x12\x0e\n\x06origin\x18\x10 \x01(\t\x12.\n\nredundancy\x18\x11 \x01(\x0b\x32\x1a.prism.image.v1.Redundancy\x12\x18\n\x10host_directories\x18\x12 \x03(\t\x12\x10\n\x08previous\x18\x13 \x01(\t\x12\x1c\n\x14image_content_digest\x18\x14 \x01(\t\x12\x15\n\rmemory_format\x18\x15 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x16 \x01(\x03\x12\x15\n\rwhy_no_memory\x18\x17 \x01(\t\x12-\n\x04kind\x18\x18 \x01(\x0e\x32\x1f.prism.snapshot.v1.SnapshotKind\x12\x13\n\x0bimage_bytes\x18\x19 \x01(\x03\x12\x30\n\x06layers\x18\x1a \x03(\x0b\x32 .prism.snapshot.v1.SnapshotLayer\x12\x12\n\nneeds_disk\x18\x1c \x01(\x08\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x1d \x01(\x03\x12\x10\n\x08\x61\x64\x64\x65\x64_to\x18\x1e \x01(\t\x12\x12\n\nhole_bytes\x18\x1f \x01(\x03\x12\x12\n\nis_machine\x18# \x01(\x08\x12\x37\n\x06labels\x18( \x03(\x0b\x32\'.prism.snapshot.v1.Snapshot.LabelsEntry\x12\x11\n\tobject_id\x18) \x01(\t\x12\x12\n\nfile_bytes\x18* \x01(\x03\x12\x10\n\x08programs\x18+ \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xde\x02\n\x15\x43reateSnapshotRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x16\n\x0e\x64\x61ta_bytes_max\x18\x06 \x01(\x03\x12\x16\n\x0ewithout_memory\x18\x07 \x01(\x08\x12\x16\n\x0erequire_memory\x18\t \x01(\x08\x12-\n\x04kind\x18\x08 \x01(\x0e\x32\x1f.prism.snapshot.v1.SnapshotKind\x12\x44\n\x06labels\x18\x14 \x03(\x0b\x32\x34.prism.snapshot.v1.CreateSnapshotRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc7\x01\n\x14ListSnapshotsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12R\n\x0elabel_selector\x18\x14 \x03(\x0b\x32:.prism.snapshot.v1.ListSnapshotsRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8f\x01\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.prism.snapshot.v1.Snapshot\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12-\n\x08\x66\x61ilures\x18\x03 \x03(\x0b\x32\x1b.prism.image.v1.NodeFailure\"G\n\x12GetSnapshotRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x66or_copy\x18\x02 \x01(\x08\x12\x11\n\there_only\x18\x03 \x01(\x08\"%\n\x15\x44\x65leteSnapshotRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"[\n\x16\x44\x65leteSnapshotResponse\x12\x12\n\nnode_names\x18\x01 \x03(\t\x12-\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x1b.prism.image.v1.NodeFailure*\x93\x01\n\x0cSnapshotKind\x12\x1d\n\x19SNAPSHOT_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12SNAPSHOT_KIND_FORK\x10\x01\x12\x18\n\x14SNAPSHOT_KIND_PAUSED\x10\x02\x12\x1a\n\x16SNAPSHOT_KIND_TEMPLATE\x10\x03\x12\x16\n\x12SNAPSHOT_KIND_STEP\x10\x05\x32\xf6\x03\n\x0fSnapshotService\x12q\n\x0e\x43reateSnapshot\x12(.prism.snapshot.v1.CreateSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshot\"\x18\x82\xd3\xe4\x93\x02\x12\"\r/v1/snapshots:\x01*\x12y\n\rListSnapshots\x12\'.prism.snapshot.v1.ListSnapshotsRequest\x1a(.prism.snapshot.v1.ListSnapshotsResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/v1/snapshots\x12o\n\x0bGetSnapshot\x12%.prism.snapshot.v1.GetSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshot\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/v1/snapshots/{name}\x12\x83\x01\n\x0e\x44\x65leteSnapshot\x12(.prism.snapshot.v1.DeleteSnapshotRequest\x1a).prism.snapshot.v1.DeleteSnapshotResponse\"\x1c\x82\xd3\xe4\x93\x02\x16*\x14/v1/snapshots/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n prism/snapshot/v1/snapshot.proto\x12\x11prism.snapshot.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\x1a\x1aprism/retry/v1/retry.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"J\n\x0cSnapshotCopy\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tnode_name\x18\x02 \x01(\t\x12\x16\n\x0eis_unreachable\x18\x03 \x01(\x08\"1\n\rSnapshotLayer\x12\x0c\n\x04\x62lob\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\"\xcb\x07\n\x08Snapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05image\x18\x03 \x01(\t\x12\x14\n\x0cimage_digest\x18\x04 \x01(\t\x12\x12\n\ndisk_bytes\x18\x05 \x01(\x03\x12\x12\n\ndata_bytes\x18\x06 \x01(\x03\x12\x12\n\nsandbox_id\x18\x07 \x01(\t\x12\x14\n\x0csandbox_name\x18\x08 \x01(\t\x12\x0e\n\x06parent\x18\t \x01(\t\x12/\n\x0b\x63reate_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x04spec\x18\x0c \x01(\x0b\x32\x1d.prism.sandbox.v1.SandboxSpec\x12/\n\x06\x63opies\x18\r \x03(\x0b\x32\x1f.prism.snapshot.v1.SnapshotCopy\x12\x16\n\x0e\x63ontent_digest\x18\x0f \x01(\t\x12\x0e\n\x06origin\x18\x10 \x01(\t\x12.\n\nredundancy\x18\x11 \x01(\x0b\x32\x1a.prism.image.v1.Redundancy\x12\x18\n\x10host_directories\x18\x12 \x03(\t\x12\x10\n\x08previous\x18\x13 \x01(\t\x12\x1c\n\x14image_content_digest\x18\x14 \x01(\t\x12\x15\n\rmemory_format\x18\x15 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x16 \x01(\x03\x12\x15\n\rwhy_no_memory\x18\x17 \x01(\t\x12-\n\x04kind\x18\x18 \x01(\x0e\x32\x1f.prism.snapshot.v1.SnapshotKind\x12\x13\n\x0bimage_bytes\x18\x19 \x01(\x03\x12\x30\n\x06layers\x18\x1a \x03(\x0b\x32 .prism.snapshot.v1.SnapshotLayer\x12\x12\n\nneeds_disk\x18\x1c \x01(\x08\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x1d \x01(\x03\x12\x10\n\x08\x61\x64\x64\x65\x64_to\x18\x1e \x01(\t\x12\x12\n\nhole_bytes\x18\x1f \x01(\x03\x12\x12\n\nis_machine\x18# \x01(\x08\x12\x37\n\x06labels\x18( \x03(\x0b\x32\'.prism.snapshot.v1.Snapshot.LabelsEntry\x12\x11\n\tobject_id\x18) \x01(\t\x12\x12\n\nfile_bytes\x18* \x01(\x03\x12\x10\n\x08programs\x18+ \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xde\x02\n\x15\x43reateSnapshotRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x16\n\x0e\x64\x61ta_bytes_max\x18\x06 \x01(\x03\x12\x16\n\x0ewithout_memory\x18\x07 \x01(\x08\x12\x16\n\x0erequire_memory\x18\t \x01(\x08\x12-\n\x04kind\x18\x08 \x01(\x0e\x32\x1f.prism.snapshot.v1.SnapshotKind\x12\x44\n\x06labels\x18\x14 \x03(\x0b\x32\x34.prism.snapshot.v1.CreateSnapshotRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc7\x01\n\x14ListSnapshotsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12R\n\x0elabel_selector\x18\x14 \x03(\x0b\x32:.prism.snapshot.v1.ListSnapshotsRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8f\x01\n\x15ListSnapshotsResponse\x12.\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1b.prism.snapshot.v1.Snapshot\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12-\n\x08\x66\x61ilures\x18\x03 \x03(\x0b\x32\x1b.prism.image.v1.NodeFailure\"G\n\x12GetSnapshotRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x66or_copy\x18\x02 \x01(\x08\x12\x11\n\there_only\x18\x03 \x01(\x08\"9\n\x15\x44\x65leteSnapshotRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"[\n\x16\x44\x65leteSnapshotResponse\x12\x12\n\nnode_names\x18\x01 \x03(\t\x12-\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32\x1b.prism.image.v1.NodeFailure*\x93\x01\n\x0cSnapshotKind\x12\x1d\n\x19SNAPSHOT_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12SNAPSHOT_KIND_FORK\x10\x01\x12\x18\n\x14SNAPSHOT_KIND_PAUSED\x10\x02\x12\x1a\n\x16SNAPSHOT_KIND_TEMPLATE\x10\x03\x12\x16\n\x12SNAPSHOT_KIND_STEP\x10\x05\x32\x86\x04\n\x0fSnapshotService\x12u\n\x0e\x43reateSnapshot\x12(.prism.snapshot.v1.CreateSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshot\"\x1c\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x12\"\r/v1/snapshots:\x01*\x12}\n\rListSnapshots\x12\'.prism.snapshot.v1.ListSnapshotsRequest\x1a(.prism.snapshot.v1.ListSnapshotsResponse\"\x19\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x0f\x12\r/v1/snapshots\x12s\n\x0bGetSnapshot\x12%.prism.snapshot.v1.GetSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshot\" \xa0\xea%\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/v1/snapshots/{name}\x12\x87\x01\n\x0e\x44\x65leteSnapshot\x12(.prism.snapshot.v1.DeleteSnapshotRequest\x1a).prism.snapshot.v1.DeleteSnapshotResponse\" \xa0\xea%\x04\x82\xd3\xe4\x93\x02\x16*\x14/v1/snapshots/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,39 +35,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._loaded_options = None
   _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._serialized_options = b'8\001'
   _globals['_SNAPSHOTSERVICE'].methods_by_name['CreateSnapshot']._loaded_options = None
-  _globals['_SNAPSHOTSERVICE'].methods_by_name['CreateSnapshot']._serialized_options = b'\202\323\344\223\002\022\"\r/v1/snapshots:\001*'
+  _globals['_SNAPSHOTSERVICE'].methods_by_name['CreateSnapshot']._serialized_options = b'\240\352%\003\202\323\344\223\002\022\"\r/v1/snapshots:\001*'
   _globals['_SNAPSHOTSERVICE'].methods_by_name['ListSnapshots']._loaded_options = None
-  _globals['_SNAPSHOTSERVICE'].methods_by_name['ListSnapshots']._serialized_options = b'\202\323\344\223\002\017\022\r/v1/snapshots'
+  _globals['_SNAPSHOTSERVICE'].methods_by_name['ListSnapshots']._serialized_options = b'\240\352%\001\202\323\344\223\002\017\022\r/v1/snapshots'
   _globals['_SNAPSHOTSERVICE'].methods_by_name['GetSnapshot']._loaded_options = None
-  _globals['_SNAPSHOTSERVICE'].methods_by_name['GetSnapshot']._serialized_options = b'\202\323\344\223\002\026\022\024/v1/snapshots/{name}'
+  _globals['_SNAPSHOTSERVICE'].methods_by_name['GetSnapshot']._serialized_options = b'\240\352%\001\202\323\344\223\002\026\022\024/v1/snapshots/{name}'
   _globals['_SNAPSHOTSERVICE'].methods_by_name['DeleteSnapshot']._loaded_options = None
-  _globals['_SNAPSHOTSERVICE'].methods_by_name['DeleteSnapshot']._serialized_options = b'\202\323\344\223\002\026*\024/v1/snapshots/{name}'
-  _globals['_SNAPSHOTKIND']._serialized_start=2218
-  _globals['_SNAPSHOTKIND']._serialized_end=2365
-  _globals['_SNAPSHOTCOPY']._serialized_start=210
-  _globals['_SNAPSHOTCOPY']._serialized_end=284
-  _globals['_SNAPSHOTLAYER']._serialized_start=286
-  _globals['_SNAPSHOTLAYER']._serialized_end=335
-  _globals['_SNAPSHOT']._serialized_start=338
-  _globals['_SNAPSHOT']._serialized_end=1309
-  _globals['_SNAPSHOT_LABELSENTRY']._serialized_start=1264
-  _globals['_SNAPSHOT_LABELSENTRY']._serialized_end=1309
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=1312
-  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=1662
-  _globals['_CREATESNAPSHOTREQUEST_LABELSENTRY']._serialized_start=1264
-  _globals['_CREATESNAPSHOTREQUEST_LABELSENTRY']._serialized_end=1309
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1665
-  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1864
-  _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._serialized_start=1812
-  _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._serialized_end=1864
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1867
-  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=2010
-  _globals['_GETSNAPSHOTREQUEST']._serialized_start=2012
-  _globals['_GETSNAPSHOTREQUEST']._serialized_end=2083
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2085
-  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=2122
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=2124
-  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=2215
-  _globals['_SNAPSHOTSERVICE']._serialized_start=2368
-  _globals['_SNAPSHOTSERVICE']._serialized_end=2870
+  _globals['_SNAPSHOTSERVICE'].methods_by_name['DeleteSnapshot']._serialized_options = b'\240\352%\004\202\323\344\223\002\026*\024/v1/snapshots/{name}'
+  _globals['_SNAPSHOTKIND']._serialized_start=2266
+  _globals['_SNAPSHOTKIND']._serialized_end=2413
+  _globals['_SNAPSHOTCOPY']._serialized_start=238
+  _globals['_SNAPSHOTCOPY']._serialized_end=312
+  _globals['_SNAPSHOTLAYER']._serialized_start=314
+  _globals['_SNAPSHOTLAYER']._serialized_end=363
+  _globals['_SNAPSHOT']._serialized_start=366
+  _globals['_SNAPSHOT']._serialized_end=1337
+  _globals['_SNAPSHOT_LABELSENTRY']._serialized_start=1292
+  _globals['_SNAPSHOT_LABELSENTRY']._serialized_end=1337
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_start=1340
+  _globals['_CREATESNAPSHOTREQUEST']._serialized_end=1690
+  _globals['_CREATESNAPSHOTREQUEST_LABELSENTRY']._serialized_start=1292
+  _globals['_CREATESNAPSHOTREQUEST_LABELSENTRY']._serialized_end=1337
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_start=1693
+  _globals['_LISTSNAPSHOTSREQUEST']._serialized_end=1892
+  _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._serialized_start=1840
+  _globals['_LISTSNAPSHOTSREQUEST_LABELSELECTORENTRY']._serialized_end=1892
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_start=1895
+  _globals['_LISTSNAPSHOTSRESPONSE']._serialized_end=2038
+  _globals['_GETSNAPSHOTREQUEST']._serialized_start=2040
+  _globals['_GETSNAPSHOTREQUEST']._serialized_end=2111
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_start=2113
+  _globals['_DELETESNAPSHOTREQUEST']._serialized_end=2170
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_start=2172
+  _globals['_DELETESNAPSHOTRESPONSE']._serialized_end=2263
+  _globals['_SNAPSHOTSERVICE']._serialized_start=2416
+  _globals['_SNAPSHOTSERVICE']._serialized_end=2934
 # @@protoc_insertion_point(module_scope)

@@ -17,9 +17,10 @@ from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
+from prism.retry.v1 import retry_pb2 as prism_dot_retry_dot_v1_dot_retry__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/volume/v1/volume.proto\x12\x0fprism.volume.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\"\xa6\x02\n\x06Volume\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12/\n\x0b\x63reate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tsandboxes\x18\x07 \x03(\t\x12\x15\n\rsandbox_count\x18\x08 \x01(\x05\x12\x17\n\x0fnetwork_storage\x18\t \x01(\x08\x12\x17\n\nused_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12.\n\nredundancy\x18\x0b \x01(\x0b\x32\x1a.prism.image.v1.RedundancyB\r\n\x0b_used_bytes\"P\n\x13\x43reateVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x17\n\x0fnetwork_storage\x18\x03 \x01(\x08\" \n\x10GetVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x12ListVolumesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x13ListVolumesResponse\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.prism.volume.v1.Volume\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"#\n\x13\x44\x65leteVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xb4\x03\n\rVolumeService\x12\x65\n\x0c\x43reateVolume\x12$.prism.volume.v1.CreateVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/volumes:\x01*\x12\x63\n\tGetVolume\x12!.prism.volume.v1.GetVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/volumes/{name}\x12m\n\x0bListVolumes\x12#.prism.volume.v1.ListVolumesRequest\x1a$.prism.volume.v1.ListVolumesResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/volumes\x12h\n\x0c\x44\x65leteVolume\x12$.prism.volume.v1.DeleteVolumeRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/volumes/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/volume/v1/volume.proto\x12\x0fprism.volume.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\x1a\x1aprism/retry/v1/retry.proto\"\xa6\x02\n\x06Volume\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12/\n\x0b\x63reate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tsandboxes\x18\x07 \x03(\t\x12\x15\n\rsandbox_count\x18\x08 \x01(\x05\x12\x17\n\x0fnetwork_storage\x18\t \x01(\x08\x12\x17\n\nused_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12.\n\nredundancy\x18\x0b \x01(\x0b\x32\x1a.prism.image.v1.RedundancyB\r\n\x0b_used_bytes\"d\n\x13\x43reateVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x17\n\x0fnetwork_storage\x18\x03 \x01(\x08\x12\x12\n\nrequest_id\x18\x04 \x01(\t\" \n\x10GetVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x12ListVolumesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x13ListVolumesResponse\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.prism.volume.v1.Volume\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"7\n\x13\x44\x65leteVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t2\xc4\x03\n\rVolumeService\x12i\n\x0c\x43reateVolume\x12$.prism.volume.v1.CreateVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x1a\xa0\xea%\x03\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/volumes:\x01*\x12g\n\tGetVolume\x12!.prism.volume.v1.GetVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x1e\xa0\xea%\x01\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/volumes/{name}\x12q\n\x0bListVolumes\x12#.prism.volume.v1.ListVolumesRequest\x1a$.prism.volume.v1.ListVolumesResponse\"\x17\xa0\xea%\x01\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/volumes\x12l\n\x0c\x44\x65leteVolume\x12$.prism.volume.v1.DeleteVolumeRequest\x1a\x16.google.protobuf.Empty\"\x1e\xa0\xea%\x04\x82\xd3\xe4\x93\x02\x14*\x12/v1/volumes/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,25 +28,25 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.volume.v1.volume_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_VOLUMESERVICE'].methods_by_name['CreateVolume']._loaded_options = None
-  _globals['_VOLUMESERVICE'].methods_by_name['CreateVolume']._serialized_options = b'\202\323\344\223\002\020\"\013/v1/volumes:\001*'
+  _globals['_VOLUMESERVICE'].methods_by_name['CreateVolume']._serialized_options = b'\240\352%\003\202\323\344\223\002\020\"\013/v1/volumes:\001*'
   _globals['_VOLUMESERVICE'].methods_by_name['GetVolume']._loaded_options = None
-  _globals['_VOLUMESERVICE'].methods_by_name['GetVolume']._serialized_options = b'\202\323\344\223\002\024\022\022/v1/volumes/{name}'
+  _globals['_VOLUMESERVICE'].methods_by_name['GetVolume']._serialized_options = b'\240\352%\001\202\323\344\223\002\024\022\022/v1/volumes/{name}'
   _globals['_VOLUMESERVICE'].methods_by_name['ListVolumes']._loaded_options = None
-  _globals['_VOLUMESERVICE'].methods_by_name['ListVolumes']._serialized_options = b'\202\323\344\223\002\r\022\013/v1/volumes'
+  _globals['_VOLUMESERVICE'].methods_by_name['ListVolumes']._serialized_options = b'\240\352%\001\202\323\344\223\002\r\022\013/v1/volumes'
   _globals['_VOLUMESERVICE'].methods_by_name['DeleteVolume']._loaded_options = None
-  _globals['_VOLUMESERVICE'].methods_by_name['DeleteVolume']._serialized_options = b'\202\323\344\223\002\024*\022/v1/volumes/{name}'
-  _globals['_VOLUME']._serialized_start=170
-  _globals['_VOLUME']._serialized_end=464
-  _globals['_CREATEVOLUMEREQUEST']._serialized_start=466
-  _globals['_CREATEVOLUMEREQUEST']._serialized_end=546
-  _globals['_GETVOLUMEREQUEST']._serialized_start=548
-  _globals['_GETVOLUMEREQUEST']._serialized_end=580
-  _globals['_LISTVOLUMESREQUEST']._serialized_start=582
-  _globals['_LISTVOLUMESREQUEST']._serialized_end=641
-  _globals['_LISTVOLUMESRESPONSE']._serialized_start=643
-  _globals['_LISTVOLUMESRESPONSE']._serialized_end=731
-  _globals['_DELETEVOLUMEREQUEST']._serialized_start=733
-  _globals['_DELETEVOLUMEREQUEST']._serialized_end=768
-  _globals['_VOLUMESERVICE']._serialized_start=771
-  _globals['_VOLUMESERVICE']._serialized_end=1207
+  _globals['_VOLUMESERVICE'].methods_by_name['DeleteVolume']._serialized_options = b'\240\352%\004\202\323\344\223\002\024*\022/v1/volumes/{name}'
+  _globals['_VOLUME']._serialized_start=198
+  _globals['_VOLUME']._serialized_end=492
+  _globals['_CREATEVOLUMEREQUEST']._serialized_start=494
+  _globals['_CREATEVOLUMEREQUEST']._serialized_end=594
+  _globals['_GETVOLUMEREQUEST']._serialized_start=596
+  _globals['_GETVOLUMEREQUEST']._serialized_end=628
+  _globals['_LISTVOLUMESREQUEST']._serialized_start=630
+  _globals['_LISTVOLUMESREQUEST']._serialized_end=689
+  _globals['_LISTVOLUMESRESPONSE']._serialized_start=691
+  _globals['_LISTVOLUMESRESPONSE']._serialized_end=779
+  _globals['_DELETEVOLUMEREQUEST']._serialized_start=781
+  _globals['_DELETEVOLUMEREQUEST']._serialized_end=836
+  _globals['_VOLUMESERVICE']._serialized_start=839
+  _globals['_VOLUMESERVICE']._serialized_end=1291
 # @@protoc_insertion_point(module_scope)

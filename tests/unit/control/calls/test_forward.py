@@ -15,7 +15,6 @@ from prism_contract.errors import (
     DeadlineError,
     DiskFullError,
     NoLeaderError,
-    NotFoundError,
     NotLeaderError,
     OutcomeUnknownError,
     PrismError,
@@ -280,9 +279,3 @@ async def test_an_attempt_that_a_former_leader_has_begun_may_still_be_committed(
     await member.follow(QueueFullError("full"))
     with pytest.raises(OutcomeUnknownError):
         await member.call(begun=begun)
-
-
-def test_a_repeated_delete_accepts_only_that_the_object_is_gone() -> None:
-    assert forward.accept_missing(NotFoundError("gone")) == b""
-    with pytest.raises(DiskFullError):
-        forward.accept_missing(DiskFullError("full"))

@@ -1,0 +1,71 @@
+"""The replies to recent calls, so that a repeated call takes effect once (docs/adr/0251)."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Any, Final, NamedTuple, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from cachetools import TTLCache
+from google.protobuf.message import Message
+
+from prism_contract.errors import RequestIdReusedError
+from prism_contract.limits import MIB
+from prism_daemon_base import caller
+
+Reply = TypeVar("Reply", bound=Message | bytes)
+
+#: As long as the control plane keeps the request ids of sandboxes.
+KEPT_S: Final = 3600
+#: Above this size, the oldest replies are evicted. Repeats arrive after seconds, and this is enough
+#: for 16,000 small replies.
+_BYTES_MAX: Final = 16 * MIB
+#: The memory that an entry needs besides the data of its reply.
+_ENTRY_BYTES: Final = 1024
+
+
+class _Entry(NamedTuple):
+    fingerprint: bytes
+    reply_type: Any
+    #: The encoded reply. A message would keep the memory of its whole arena alive.
+    data: bytes
+
+
+class ReplyCache:
+    """Keeps the replies to successful calls in memory. It must get no reply that has a secret."""
+
+    def __init__(self) -> None:
+        self._entries: TTLCache[Hashable, _Entry] = TTLCache(
+            _BYTES_MAX, KEPT_S, getsizeof=lambda entry: _ENTRY_BYTES + len(entry.data)
+        )
+        self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+    async def once(
+        self, key: Hashable, work: Callable[[], Awaitable[Reply]], fingerprint: bytes = b""
+    ) -> Reply:
+        """Return the reply of an earlier call with this key, or else the result of `work`.
+
+        A repeat waits for an attempt that still runs. If that attempt fails, the repeat runs.
+
+        Args:
+            key: The request id, with all that limits who may get the reply.
+            work: Executes the call.
+            fingerprint: Digest of the request. A call that says that it is a retry may have another
+                one, because a control node may have replaced a name in it with an id.
+
+        Raises:
+            RequestIdReusedError: The key was used for another request.
+        """
+        async with self._locks.setdefault(key, asyncio.Lock()):
+            if (entry := self._entries.get(key)) is None:
+                reply = await work()
+                data = reply if isinstance(reply, bytes) else reply.SerializeToString()
+                self._entries[key] = _Entry(fingerprint, type(reply), data)
+                return reply
+        if entry.fingerprint != fingerprint and caller.retry_age_ms() is None:
+            raise RequestIdReusedError(
+                "the request_id was used before for another request: use a new id for each "
+                "request, and repeat an id only with the same contents",
+                field="request_id",
+            )
+        is_encoded = entry.reply_type is bytes
+        return cast("Reply", entry.data if is_encoded else entry.reply_type.FromString(entry.data))
