@@ -1,4 +1,4 @@
-"""What clients and servers share to repeat a call: retry classes and ids (docs/adr/0251)."""
+"""What clients and servers share to repeat a call: retry classes and ids (docs/adr/0284)."""
 
 import copy
 import zlib

@@ -1,7 +1,8 @@
-"""The replies to recent calls, so that a repeated call takes effect once (docs/adr/0251)."""
+"""The replies to recent calls, so that a repeated call takes effect once (docs/adr/0284)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import nullcontext
 from typing import Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -40,22 +41,26 @@ class ReplyCache:
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     async def once(
-        self, key: Hashable, work: Callable[[], Awaitable[Reply]], fingerprint: bytes = b""
+        self,
+        key: Hashable,
+        work: Callable[[], Awaitable[Reply]],
+        fingerprint: bytes = b"",
+        *,
+        waits: bool = True,
     ) -> Reply:
         """Return the reply of an earlier call with this key, or else the result of `work`.
-
-        A repeat waits for an attempt that still runs. If that attempt fails, the repeat runs.
 
         Args:
             key: The request id, with all that limits who may get the reply.
             work: Executes the call.
             fingerprint: Digest of the request. A call that says that it is a retry may have another
                 one, because a control node may have replaced a name in it with an id.
+            waits: Whether to wait for an attempt that still runs, and to run only if it fails.
 
         Raises:
             RequestIdReusedError: The key was used for another request.
         """
-        async with self._locks.setdefault(key, asyncio.Lock()):
+        async with self._locks.setdefault(key, asyncio.Lock()) if waits else nullcontext():
             if (entry := self._entries.get(key)) is None:
                 reply = await work()
                 data = reply if isinstance(reply, bytes) else reply.SerializeToString()

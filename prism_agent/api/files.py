@@ -57,7 +57,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         if not request.request_id:
             return work()
         key = key_of(validate_request_id(request.request_id), request.sandbox, *what)
-        return self._replies.once(key, work)
+        # An upload whose client is cut off hangs until its connection times out.
+        return self._replies.once(key, work, waits=not hasattr(request, "data"))
 
     async def _change(
         self,

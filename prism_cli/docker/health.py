@@ -10,8 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.box import Box
 from prism_cli.docker.values import Fields, format_time
-from prism_client.aio.connection import send_known_recoveries
 from prism_client.aio.options import to_duration
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
 

@@ -10,9 +10,10 @@ from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import format_error
-from prism_client.aio.connection import Connection, send_known_recoveries
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.links import Stubs
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.streams.archives import read_ahead
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream

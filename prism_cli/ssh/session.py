@@ -15,8 +15,9 @@ from prism_cli.sandbox.attached_exec import EXPLANATIONS
 from prism_cli.signals import find_signal
 from prism_cli.ssh.sftp import SandboxFiles
 from prism_cli.terminal.errors import format_error, print_message, printable
-from prism_client.aio.connection import Connection, send_known_recoveries
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.results import OutputLostError
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.waking import ensure_running

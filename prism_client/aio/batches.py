@@ -8,7 +8,8 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, cancel_and_wait, complete
+from prism_client.aio.cleanup import cancel_and_wait, complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
 from prism_client.aio.options import name_option

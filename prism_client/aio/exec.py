@@ -8,7 +8,8 @@ from typing import Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.copying import check_size
 from prism_client.aio.options import encode_text
 from prism_client.aio.results import (

@@ -9,7 +9,7 @@ from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
+from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
     READ_LIMIT_BYTES,
@@ -23,6 +23,7 @@ from prism_client.aio.links import Attempts, Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import check_text, encode_text
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.hints import HintsMixin

@@ -12,7 +12,8 @@ from typing import Any, Final, Generic, TypeVar, cast
 from prism.region.v1.region_pb2 import ListRegionsRequest, Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, cancel_and_wait
+from prism_client.aio.cleanup import cancel_and_wait
+from prism_client.aio.connection import Connection
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
 from prism_contract.regions import HERE

@@ -14,8 +14,9 @@ from typing import Any, Final
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, is_background
+from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, PortStream, forward_to_address
+from prism_client.aio.recoveries import is_background
 from prism_client.compat import TaskGroup
 from prism_client.failures import Backoff, Deadline, retry_delay_s
 from prism_client.ports import check_port

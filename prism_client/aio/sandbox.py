@@ -14,7 +14,8 @@ from typing_extensions import Unpack
 
 from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
-from prism_client.aio.connection import Connection, complete, send_known_recoveries
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec, kill_if_started, never_repeat
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
@@ -44,6 +45,7 @@ from prism_client.aio.options import (
     to_millicores,
     to_seconds,
 )
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.results import (
     ExecError,
     OutputTooLargeError,

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
+from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
@@ -24,6 +24,7 @@ from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.options import check_text
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB

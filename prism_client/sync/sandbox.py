@@ -13,7 +13,10 @@ from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, Snapsh
 from prism_client.aio.options import (
     SandboxOptions,
 )
-from prism_client.aio.results import Result, Usage
+from prism_client.aio.results import (
+    Result,
+    Usage,
+)
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
 from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import enter, run, wrap_each

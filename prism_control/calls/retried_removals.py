@@ -1,4 +1,4 @@
-"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0251).
+"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0284).
 
 This is for a leader that lacks the first reply: it is new, or the request has no id.
 """

@@ -212,7 +212,7 @@ async def command_through_frozen(testbed: Testbed) -> float:
         AsyncExitStack() as stack,
     ):
         # As for a client that cannot reach nodes. Other clients would notice nothing.
-        stack.enter_context(patch("prism_client.aio.connection.direct_sandbox", return_value=""))
+        stack.enter_context(patch("prism_client.aio.routing.direct_sandbox", return_value=""))
         counter = await stack.enter_async_context(counting(sandbox))
         faults.pause(victim)
         await counter.wait_for_more(90)

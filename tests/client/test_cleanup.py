@@ -13,7 +13,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, PermissionDeniedError, Prism
 from prism_client.aio import regions
-from prism_client.aio.connection import CleanupStack, Connection, complete
+from prism_client.aio.cleanup import CleanupStack, complete
+from prism_client.aio.connection import Connection
 from prism_contract.errors import NodeUnreachableError
 
 Work = Callable[[Any], Awaitable[float]]

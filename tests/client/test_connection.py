@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.region.v1 import region_pb2
 
-from prism_client.aio import connection
+from prism_client.aio import connection, routing
 from prism_client.aio.channels import why_unreachable
 from prism_client.config import ClientConfig
 from prism_client.failures import Deadline
@@ -37,9 +37,9 @@ async def test_a_token_goes_to_a_region_on_another_machine_only_with_tls(
     west = region_pb2.Region(is_here=True, api_addresses=[named], authority=authority)
     call = AsyncMock(return_value=region_pb2.ListRegionsResponse(regions=[west]))
     open_channel = Mock(return_value=Mock(unary_unary=Mock(return_value=call), close=AsyncMock()))
-    monkeypatch.setattr(connection, "open_channel", open_channel)
-    monkeypatch.setattr(connection, "first_reachable", AsyncMock(return_value=given))
-    monkeypatch.setattr(connection, "is_connected", AsyncMock(return_value=True))
+    monkeypatch.setattr(routing, "open_channel", open_channel)
+    monkeypatch.setattr(routing, "first_reachable", AsyncMock(return_value=given))
+    monkeypatch.setattr(routing, "is_connected", AsyncMock(return_value=True))
 
     client = connection.Connection(ClientConfig((given,), token="secret", region="west"))
     others = asyncio.all_tasks()
@@ -77,7 +77,7 @@ async def test_a_probe_that_is_cancelled_at_any_moment_leaves_no_connection(
 
 
 def test_the_shared_connection_ends_with_its_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "first_reachable", AsyncMock(side_effect=OSError))
+    monkeypatch.setattr(routing, "first_reachable", AsyncMock(side_effect=OSError))
 
     async def use() -> weakref.ref[connection.Connection]:
         with pytest.raises(OSError, match=r"^$"):

@@ -18,7 +18,7 @@ import pytest
 
 import prism_client
 from prism_client import AsyncPrism, AsyncSandbox, failures
-from prism_client.aio import connection, copying, direct, links
+from prism_client.aio import connection, copying, direct, links, routing
 from prism_client.aio.building import build
 from prism_client.aio.streams import execs
 from prism_contract.errors import DeadlineError, PermissionDeniedError, PrismError
@@ -79,9 +79,9 @@ class Trial:
         async def reach(*_: object) -> str:
             return ADDRESS
 
-        patch.setattr(connection, "first_reachable", reach)
-        patch.setattr(connection, "is_connected", reach)
-        patch.setattr(connection, "open_channel", lambda *_: self.cluster)
+        patch.setattr(routing, "first_reachable", reach)
+        patch.setattr(routing, "is_connected", reach)
+        patch.setattr(routing, "open_channel", lambda *_: self.cluster)
         patch.setattr(copying, "_threads", lambda _: self.loop)
         patch.setattr(asyncio, "run_coroutine_threadsafe", self.loop.run_for_thread)
         for module in (build, connection, direct, execs, failures, links):

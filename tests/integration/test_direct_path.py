@@ -170,7 +170,7 @@ async def test_errors_are_the_same_on_both_paths(
     lab: Lab, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     direct = await _failures(lab, change, is_direct=True)
-    monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
+    monkeypatch.setattr("prism_client.aio.routing.direct_sandbox", lambda _: "")
     assert direct == await _failures(lab, change, is_direct=False)
     assert all(direct)
 

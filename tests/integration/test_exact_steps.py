@@ -76,7 +76,7 @@ async def test_calls_wait_for_a_slow_step_beyond_their_timeouts(
     tmp_path: Path, is_direct: bool, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     if not is_direct:
-        monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
+        monkeypatch.setattr("prism_client.aio.routing.direct_sandbox", lambda _: "")
     (tmp_path / "upload").write_text("new")
     async with (
         Cluster(tmp_path, agents=["one", "two"], agent_prelude=_FAULTS.format(tmp_path)) as cluster,

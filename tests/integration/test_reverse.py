@@ -68,7 +68,7 @@ async def test_a_reverse_forward_streams_in_other_runtimes(
     tmp_path: Path, runtime: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if runtime == "gvisor":  # through the control node
-        monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
+        monkeypatch.setattr("prism_client.aio.routing.direct_sandbox", lambda _: "")
     flags = [f"--runtime={needs.runtime(runtime)}"]
     async with Cluster(tmp_path, 1, "--copies=1", agents=["one"], agent_flags=flags) as cluster:
         await _check_streams(cluster.prism, runtime)

@@ -23,7 +23,8 @@ from prism_client.aio.building.context import Context
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.plan import Stage, make_plan, matches_platform, needs_platform
 from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
-from prism_client.aio.connection import CleanupStack, Connection
+from prism_client.aio.cleanup import CleanupStack
+from prism_client.aio.connection import Connection
 from prism_client.aio.images import (
     import_image,
     list_images,

@@ -25,7 +25,7 @@ from prism_client.aio.building.packing import Owner
 from prism_client.aio.building.patterns import Patterns
 from prism_client.aio.building.plan import check_step, read_argument
 from prism_client.aio.building.tarballs import is_tarball, unpack
-from prism_client.aio.connection import CleanupStack
+from prism_client.aio.cleanup import CleanupStack
 from prism_client.aio.results import Result
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError

@@ -14,6 +14,7 @@ from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
+from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.files import copy_files, make_working_directory
 from prism_client.aio.composing.health import (
@@ -25,7 +26,7 @@ from prism_client.aio.composing.health import (
     wait_until_quiet,
 )
 from prism_client.aio.composing.restarts import with_restarts
-from prism_client.aio.connection import Connection, cancel_and_wait, complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
     SandboxOptions,

@@ -12,8 +12,9 @@ from google.protobuf.empty_pb2 import Empty
 from google.rpc import status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, is_background
+from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Link
+from prism_client.aio.recoveries import is_background
 from prism_client.aio.results import OutputLostError, check_exit, exit_code_of
 from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest, wait_for_steps
 from prism_client.aio.watching import (

@@ -31,8 +31,9 @@ from pydantic import Field, field_validator
 
 from prism_client import AsyncSandbox, InvalidArgumentError, PrismError, SandboxOptions
 from prism_client.aio.batches import delete_all
+from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.start import run_all, start_project
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
 from prism_client.aio.options import history_option

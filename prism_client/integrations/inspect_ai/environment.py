@@ -37,8 +37,9 @@ from prism_client import (
     Result,
     SandboxOptions,
 )
+from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.start import start_project
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection
 from prism_client.compose.model import Service
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.inspect_ai import files

@@ -17,7 +17,8 @@ from prism.snapshot.v1 import files_pb2
 from pydantic import Field
 
 from prism_client import AsyncExec, AsyncSandbox, NotFoundError, PrismError, SandboxRestoredError
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.models import SandboxInfo

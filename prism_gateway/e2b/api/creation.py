@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.images import get_snapshot, new_request
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.options import SandboxOptions

@@ -15,7 +15,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.watching import list_sandboxes

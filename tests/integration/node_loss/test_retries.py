@@ -13,7 +13,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncSandbox, SandboxRestoredError
-from prism_client.aio.connection import send_known_recoveries
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
 from tests import needs

@@ -5,6 +5,7 @@ import math
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -13,6 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api import machine_files
 from prism_agent.api.direct import DirectService
+from prism_agent.api.execs import AgentService
 from prism_agent.api.files import FileService
 from prism_agent.api.node import VolumeService
 from prism_agent.api.services import add_services
@@ -86,3 +88,28 @@ async def test_an_invalid_upload_gets_its_error_while_the_client_still_sends() -
     with pytest.raises(InvalidArgumentError, match="mode"):
         await service.WriteFile(requests(), context)
     context.send_initial_metadata.assert_awaited_once()
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("MoveFile", {"source_path": "/a", "target_path": "/b"}),
+        ("RemoveFile", {"path": "/a"}),
+        ("MakeDirectory", {"path": "/a"}),
+        ("MakeLink", {"path": "/a", "target": "b"}),
+        ("KillExec", {"exec_id": "ex-1", "signal": 2}),
+    ],
+)
+async def test_a_repeated_call_takes_effect_once_without_a_history(
+    method: str, fields: dict[str, Any]
+) -> None:
+    sandboxes = Mock()
+    sandboxes.histories.gate.return_value = None
+    service: Any = Mock(wraps=AgentService)(sandboxes, Mock())  # for mypy, the class is abstract
+    record = vars(service)["_record"] = AsyncMock(return_value=sandbox_pb2.FileInfo())
+    effect = sandboxes.execs().signal if method == "KillExec" else record
+    kind = getattr(sandbox_pb2, f"{method}Request")
+    calls = [("a", "r", 1), ("a", "r", 1), ("b", "r", 2), ("a", "s", 3), ("a", "", 4), ("a", "", 5)]
+    for sandbox, request_id, count in calls:
+        await getattr(service, method)(kind(sandbox=sandbox, request_id=request_id, **fields), None)
+        assert effect.call_count == count

@@ -10,6 +10,7 @@ from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.raft.membership.configuration import VOTERS_MAX
 from prism_control.raft.progress import Progress
 from prism_control.raft.types import Configuration, Member
+from prism_daemon_base import caller
 
 
 def member(number: int) -> Member:
@@ -47,3 +48,19 @@ async def test_a_member_of_a_full_cluster_can_change_its_address() -> None:
     driver.change_members.assert_awaited_once_with(ConfigurationChange(update=(moved,)))
     with pytest.raises(WrongStateError, match="at most"):
         await membership.join(member(VOTERS_MAX + 1), 0)
+
+
+async def test_a_repeated_removal_spares_a_member_that_has_joined_since_its_first_attempt() -> None:
+    driver = leader_of(2)
+    membership = Membership(driver, Mock(), Mock(machine=Mock(command_version=0)), "cl")
+    await membership.join(member(3), 0)
+    driver.configuration = leader_of(3).configuration
+    driver.change_members.reset_mock()
+    caller.first_attempt_s.set(caller.accept_retry_age("60000"))
+    with pytest.raises(WrongStateError, match="was not removed"):
+        await membership.remove(member(3).name)
+    driver.change_members.assert_not_awaited()
+    await membership.remove(member(2).name)
+    caller.first_attempt_s.set(caller.accept_retry_age("0"))
+    await membership.remove(member(3).name)
+    assert driver.change_members.await_count == 2
