@@ -24,7 +24,7 @@ from prism_contract.repeats import FileChange
 from prism_contract.rpc.status import failure_metadata
 from prism_contract.threads import join
 from prism_daemon_base import caller
-from prism_daemon_base.reply_cache import ReplyCache
+from prism_daemon_base.reply_cache import Reply, ReplyCache
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = TypeVar(
@@ -51,8 +51,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         return self._sandboxes.open_files(sandbox_id, user, accepts_stopped=True)
 
     def _once(
-        self, request: Any, work: Callable[[], Awaitable[_Response]], *what: str
-    ) -> Awaitable[_Response]:
+        self, request: Any, work: Callable[[], Awaitable[Reply]], *what: str
+    ) -> Awaitable[Reply]:
         """Run a call, unless this agent has the reply to its request id and its description."""
         if not request.request_id:
             return work()

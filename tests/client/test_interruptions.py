@@ -18,7 +18,7 @@ import pytest
 
 import prism_client
 from prism_client import AsyncPrism, AsyncSandbox, failures
-from prism_client.aio import connection, copying, direct, links, routing
+from prism_client.aio import copying, direct, links, routing
 from prism_client.aio.building import build
 from prism_client.aio.streams import execs
 from prism_contract.errors import DeadlineError, PermissionDeniedError, PrismError
@@ -84,7 +84,7 @@ class Trial:
         patch.setattr(routing, "open_channel", lambda *_: self.cluster)
         patch.setattr(copying, "_threads", lambda _: self.loop)
         patch.setattr(asyncio, "run_coroutine_threadsafe", self.loop.run_for_thread)
-        for module in (build, connection, direct, execs, failures, links):
+        for module in (build, direct, execs, failures, links, routing):
             patch.setattr(module, "time", VirtualTime(self.loop))
 
     def _cancel(self) -> None:

@@ -228,7 +228,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "AnnotateHistory": {"sandbox": "x", "scores": {"reward": 1}},
     "CommitSandbox": {"sandbox": "x", "image": "x:1"},
     "CordonNode": {"node": "x"},
-    "CreateNodeGroup": {"group": {"name": "x", "provider": "p", "max_nodes": 1}},
+    "CreateNodeGroup": {"group": {"name": "x", "provider": "p"}},
     "CreateProject": {"name": "x"},
     "CreateSecret": {"name": "x", "value": "value"},
     "CreateSnapshot": {"sandbox": "x"},
@@ -251,7 +251,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "RevokeJoinTokens": {},
     "RevokeToken": {"token": "x"},
     "UncordonNode": {"node": "x"},
-    "UpdateNodeGroup": {"group": {"name": "x", "provider": "p", "max_nodes": 1}},
+    "UpdateNodeGroup": {"group": {"name": "x", "provider": "p"}},
     "UpdateProject": {"name": "x", "weight": 2},
 }
 
