@@ -13,7 +13,8 @@ from typing_extensions import Unpack
 
 from prism_client.aio.agents import find_resumption, run_resuming
 from prism_client.aio.batches import fork_sandbox, start_all
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec, never_repeat
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, send_known_recoveries
+from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
+from prism_client.aio.recoveries import send_known_recoveries
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable

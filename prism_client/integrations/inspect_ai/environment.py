@@ -37,8 +37,9 @@ from prism_client import (
     Result,
     SandboxOptions,
 )
+from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.start import start_project
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.operations import commands
 from prism_client.aio.sandbox import reference_of
 from prism_client.compose.model import Service

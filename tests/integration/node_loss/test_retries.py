@@ -13,8 +13,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncSandbox, SandboxRestoredError
-from prism_client.aio.connection import send_known_recoveries
 from prism_client.aio.operations import commands
+from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.sandbox import reference_of
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
