@@ -15,6 +15,7 @@ from prism_contract.limits import PAGE_SIZE_MAX
 from prism_contract.regions import matches
 from prism_control.state import (
     commands,
+    listing,
     node_group_handlers,
     project_handlers,
     volume_handlers,
@@ -60,6 +61,7 @@ from prism_control.state.secrets import (
 )
 from prism_control.state.snapshot import SnapshotView, decode_snapshot
 from prism_control.state.specs import ResourceAmounts, Spec
+from prism_control.state.table_snapshots import load_tables, view_of
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import TokenTable
 from prism_control.state.usage import UsageTable
@@ -274,7 +276,7 @@ class Machine:
         row = self._tables.sandbox(reference, project)
         if row is not None:
             return row
-        matching_ids = self._tables.with_prefix(reference, project, MATCHES_MAX)
+        matching_ids = listing.with_prefix(self._tables, reference, project, MATCHES_MAX)
         return self._tables.sandboxes[single_match("sandbox", reference, matching_ids)]
 
     def find_node(self, reference: str) -> NodeRow:
@@ -315,7 +317,7 @@ class Machine:
             The rows, and `after` for the next page; 0 if this is the last page.
         """
         limit = max(1, min(limit, PAGE_SIZE_MAX))
-        return self._tables.page(after, limit, wanted, newest_first=newest_first)
+        return listing.page(self._tables, after, limit, wanted, newest_first=newest_first)
 
     def nodes(self) -> list[NodeRow]:
         """Return all nodes, ordered by name."""
@@ -550,7 +552,7 @@ class Machine:
 
     def snapshot_view(self) -> SnapshotView:
         """Return all rows at this moment. Rows are immutable, so this takes only milliseconds."""
-        return self._tables.view(self.applied_index)
+        return view_of(self._tables, self.applied_index)
 
     @classmethod
     def from_snapshot(cls, chunks: Iterable[bytes]) -> Machine:
@@ -562,6 +564,5 @@ class Machine:
         view = decode_snapshot(chunks)
         machine = cls()
         machine.applied_index = view.index
-        machine._tables = Tables(view.revision, view.now_ms, view.command_version)
-        machine._tables.load(view)
+        machine._tables = load_tables(view)
         return machine

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from itertools import chain
 from operator import attrgetter
 from typing import Final
 
@@ -47,15 +46,14 @@ from prism_control.state.model import (
 )
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
-from prism_control.state.nodes import EMPTY_INVENTORY, Inventory, NodeRow, NodeState, ReportedObject
+from prism_control.state.nodes import EMPTY_INVENTORY, Inventory, NodeRow, NodeState
 from prism_control.state.placed import PlacedSandboxes
 from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.requests import RequestTable
-from prism_control.state.search import CreationOrder, SandboxFilter
+from prism_control.state.search import CreationOrder
 from prism_control.state.secrets import RegistryLogin, SecretRow
 from prism_control.state.sizes import ROW_BYTES, spec_bytes
-from prism_control.state.snapshot import SnapshotView
 from prism_control.state.specs import OnNodeLoss, Spec, may_be_rescheduled
 from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
@@ -67,8 +65,6 @@ TOMBSTONE_KEPT_MS: Final = 3600 * 1000
 TOMBSTONES_MAX: Final = 20_000
 #: The oldest DELETED sandboxes are also removed early above this total size of their specs.
 TOMBSTONES_BYTES_MAX: Final = 128 * MIB
-#: If at most this number of sandboxes can match a filter, a page examines only these.
-CANDIDATES_MAX: Final = 2000
 #: Equal specs are shared. At this number of different specs, the cache is emptied.
 _SPECS_MAX: Final = 4096
 #: The cache of shared specs is also emptied at this total size.
@@ -79,7 +75,7 @@ _STARTED: Final = frozenset({SandboxState.READY, SandboxState.PAUSED})
 
 
 class Tables:
-    """The rows and indexes of the state. Only the methods of this class may change them."""
+    """The rows and indexes of the state. Only its methods and `load_tables` change them."""
 
     def __init__(self, revision: int = 0, now_ms: int = 0, command_version: int = 1) -> None:
         # Durable: part of a snapshot.
@@ -172,26 +168,6 @@ class Tables:
         project_id = self.project_id(project) or ""
         return f"{project}.{project_id.removeprefix('pj-')}" if project else ""
 
-    def with_prefix(self, prefix: str, project: str, count_max: int) -> set[str]:
-        """Return the ids of the sandboxes of a project whose name or id starts with a prefix.
-
-        DELETED sandboxes are left out. The search ends when `count_max` are found.
-        """
-        matching_ids: set[str] = set()
-        index = self.project_indexes.get(project)
-        if index is None:
-            return matching_ids
-        for key in index.prefixes.with_prefix(prefix):
-            owner = index.names.get(key)
-            if owner is not None:
-                matching_ids.add(owner)
-            row = self.sandboxes.get(key)
-            if row is not None and row.project == project and row.state is not SandboxState.DELETED:
-                matching_ids.add(key)
-            if len(matching_ids) >= count_max:
-                break
-        return matching_ids
-
     def node(self, reference: str) -> NodeRow | None:
         """Return a node by id or exact name."""
         row = self.nodes.get(reference)
@@ -205,43 +181,6 @@ class Tables:
         rows = [self.sandboxes[key] for key in self.placed.by_node.get(node_id, ())]
         rows.sort(key=attrgetter("create_revision"))
         return rows
-
-    def page(
-        self, after: int, limit: int, wanted: SandboxFilter, *, newest_first: bool
-    ) -> tuple[list[SandboxRow], int]:
-        """Return a page of the sandboxes that match a filter; see `CreationOrder.page`.
-
-        DELETED sandboxes are left out, unless the filter has this state.
-        """
-        candidates = self._find_candidates(wanted)
-        if candidates is None:
-            return self._order.page(after, limit, wanted, newest_first=newest_first)
-        rows = list(filter(wanted.matcher(), map(self.sandboxes.__getitem__, candidates)))
-        if after and newest_first:
-            rows = [row for row in rows if row.create_revision < after]
-        elif after:
-            rows = [row for row in rows if row.create_revision > after]
-        rows.sort(key=attrgetter("create_revision"), reverse=newest_first)
-        return rows[:limit], rows[limit - 1].create_revision if len(rows) > limit else 0
-
-    def _find_candidates(self, wanted: SandboxFilter) -> set[str] | None:
-        """Return all sandboxes in the wanted states, or on the wanted node, if they are few."""
-        choices: list[list[set[str]]] = []
-        if wanted.states:
-            choices.append([self.by_state[state] for state in wanted.states])
-        if wanted.node:
-            node = self.node(wanted.node)
-            # LOST, FAILED and DELETED sandboxes keep the name of their last node.
-            unplaced = [self.by_state[SandboxState.LOST], self.by_state[SandboxState.FAILED]]
-            if SandboxState.DELETED in wanted.states:
-                unplaced.append(self.by_state[SandboxState.DELETED])
-            choices.append(
-                [*unplaced, set() if node is None else self.placed.by_node.get(node.id, set())]
-            )
-        fewest = min(choices, key=lambda groups: sum(map(len, groups)), default=None)
-        if fewest is None or sum(map(len, fewest)) > CANDIDATES_MAX:
-            return None
-        return set(chain.from_iterable(fewest))
 
     # ── Writing ──────────────────────────────────────────────────────────────────────────────
 
@@ -540,96 +479,6 @@ class Tables:
     def _drop_tombstone(self, key: str) -> None:
         self._tombstone_bytes -= spec_bytes(self.sandboxes.pop(key).spec)
         self.by_state[SandboxState.DELETED].remove(key)
-
-    def view(self, index: int) -> SnapshotView:
-        """Return all rows, as the snapshot at a log index.
-
-        The rows are in tuples instead of lists. Python's garbage collector examines such a tuple
-        once, which takes about 10 ms for 100,000 rows, and then ignores it, because it cannot be
-        part of a cycle.
-        """
-        return SnapshotView(
-            index=index,
-            revision=self.revision,
-            now_ms=self.now_ms,
-            sandboxes=tuple(self.sandboxes.values()),
-            nodes=tuple(self.nodes.values()),
-            requests=tuple(self.requests.rows.values()),
-            command_version=self.command_version,
-            registry_logins=tuple(self.registry_logins.values()),
-            access=self.tokens.save(),
-            projects=tuple(self.projects.values()),
-            volumes=tuple(self.volumes.values()),
-            secrets=tuple(self.secrets.values()),
-            usage=self.usage.rows(),
-            node_totals=tuple(self.usage.totals.values()),
-            node_groups=tuple(self.node_groups.values()),
-            instances=tuple(self.instances.values()),
-            regions=tuple(self.regions.values()),
-            region_access=tuple(self.region_access.values()),
-            join_tokens=tuple(self.joining.tokens.values()),
-            admissions=tuple(self.joining.admissions.values()),
-            saved=tuple(self.catalogue.rows.values()),
-            leases=tuple(self.catalogue.leases.values()),
-            series=tuple(self.catalogue.series.values()),
-            awaited=tuple(map(ReportedObject, sorted(self.catalogue.awaited))),
-            node_reports=self.catalogue.node_reports(),
-            moves=tuple(self.moves.values()),
-            stored=tuple(self.catalogue.stored.copies.values()),
-            uploads=tuple(self.catalogue.stored.uploads.values()),
-            garbage=tuple(self.catalogue.stored.garbage.values()),
-            holds=tuple(self.catalogue.stored.holds.values()),
-            logs=tuple(self.histories.logs.rows.values()),
-            histories=tuple(self.histories.rows.values()),
-            parts=tuple(self.histories.archive.parts.values()),
-            archive_pins=tuple(self.histories.archive.pins.values()),
-        )
-
-    def load(self, view: SnapshotView) -> None:
-        """Fill empty tables from a snapshot. Its rows already share equal specs."""
-        for saved in view.access:
-            self.tokens.load(saved)
-        self.joining.tokens.update((token.digest, token) for token in view.join_tokens)
-        self.joining.admissions.update((each.name, each) for each in view.admissions)
-        self.usage.load(view.usage, view.node_totals)
-        self.catalogue.load(view.saved, view.leases, view.series, view.node_reports)
-        self.catalogue.awaited = {each.reference for each in view.awaited}
-        self.catalogue.stored.load(view.stored, view.uploads, view.garbage, view.holds)
-        for log in view.logs:
-            self.histories.logs.put(log)
-        self.histories.archive.load(view.parts, view.archive_pins)
-        for history in view.histories:
-            self.histories.put(replace(history, spec=self.intern(history.spec)), self.now_ms)
-        for project in view.projects:
-            self._load_project(project)
-        for row in view.sandboxes:
-            self.intern(row.spec)
-            self._add(row, self.project_indexes[row.project])
-            if row.id in self.histories.rows:
-                self.histories.index(row)
-        deleted = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
-        deleted.sort(key=attrgetter("revision"))
-        self.tombstones.extend(row.id for row in deleted)
-        self._tombstone_bytes = sum(spec_bytes(row.spec) for row in deleted)
-        for node in view.nodes:
-            self.nodes[node.id] = node
-            self.node_names[node.name] = node.id
-        for request in view.requests:
-            self.requests.add(request)
-        self.registry_logins.update(
-            ((login.project, login.registry), login) for login in view.registry_logins
-        )
-        for volume in view.volumes:
-            self.volumes[volume.name] = volume
-            self._count_volume(volume, 1)
-        self.moves.update((move.id, move) for move in view.moves)
-        self.secrets.update((secret.name, secret) for secret in view.secrets)
-        self.node_groups.update((group.name, group) for group in view.node_groups)
-        self.instances.update((instance.name, instance) for instance in view.instances)
-        for region in view.regions:
-            self.put_region(region)
-        for access in view.region_access:
-            self.put_region_access(access)
 
     # ── Indexes ──────────────────────────────────────────────────────────────────────────────
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state import tables
+from prism_control.state import listing
 from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.search import SandboxFilter
@@ -83,7 +83,7 @@ def test_pages_have_all_sandboxes_that_match(
     candidates_max: int,
     newest_first: bool,
 ) -> None:
-    monkeypatch.setattr(tables, "CANDIDATES_MAX", candidates_max)
+    monkeypatch.setattr(listing, "CANDIDATES_MAX", candidates_max)
     expected = [row for row in driver.machine.sandboxes() if matches(row, wanted)]
     found: list[SandboxRow] = []
     after = 0
@@ -97,7 +97,7 @@ def test_pages_have_all_sandboxes_that_match(
 
 
 def test_a_page_examines_a_limited_number_of_rows(driver: Driver, monkeypatch) -> None:
-    monkeypatch.setattr(tables, "CANDIDATES_MAX", -1)
+    monkeypatch.setattr(listing, "CANDIDATES_MAX", -1)
     rows, after = driver.machine.list_page(0, 9, FILTERS["unknown node"])
     assert rows == []
     assert after
