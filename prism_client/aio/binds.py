@@ -11,13 +11,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
-from prism_client.aio.streams.downloads import download
+from prism_client.aio.operations import files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.errors import ClientError
 from prism_client.local_tree import DIRECTORY, FILE, FILES_MAX, LINK, Entry, LocalTree, Tree
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError
@@ -72,8 +73,7 @@ class Bind:
         target: str,
         others: Iterable[str],
     ) -> None:
-        self._connection = connection
-        self._sandbox = sandbox.id
+        self._sandbox = SandboxRef(connection, sandbox.id)
         self._bytes_max = sandbox.spec.limits.disk_bytes
         self._local = LocalTree(source)
         self._target = target
@@ -120,10 +120,6 @@ class Bind:
         local = posixpath.normpath(posixpath.join(self._local.source, path))
         return _FILE_LOCKS[hash(local.casefold()) % len(_FILE_LOCKS)]
 
-    async def _call(self, method: str, **fields: Any) -> Any:
-        request = getattr(pb, f"{method}Request")(sandbox=self._sandbox, **fields)
-        return await self._connection.call(lambda stubs: getattr(stubs.sandboxes, method), request)
-
     # ── To the sandbox ───────────────────────────────────────────────────────────────────────────
 
     async def push(self) -> None:
@@ -135,7 +131,7 @@ class Bind:
         if not removed and not changed:
             return
         if not self._local_state:
-            await self._call("MakeDirectory", path=posixpath.dirname(self._target), parents=True)
+            await files.make_directory(self._sandbox, posixpath.dirname(self._target))
         else:
             changed = await self._keep_remote_changes(local, removed, changed)
         problems = await _for_each(_outermost(removed), self._remove_remote)
@@ -232,7 +228,7 @@ class Bind:
     async def _remove_remote(self, path: str) -> None:
         with suppress(NotFoundError):
             if not self._has_hidden(path):
-                await self._call("RemoveFile", path=self._remote_path(path), recursive=True)
+                await files.remove(self._sandbox, self._remote_path(path), recursive=True)
                 return
             for child in await self._list_remote(path):
                 await self._remove_remote(child)
@@ -240,19 +236,19 @@ class Bind:
     async def _put_remote_directory(self, path: str, entry: Entry) -> None:
         owner = self._local.owner(path) if _keeps_owners() else (0, 0)
         await put_directory(
-            self._connection, self._sandbox, self._remote_path(path), entry.mode, owner
+            self._sandbox.connection, self._sandbox.id, self._remote_path(path), entry.mode, owner
         )
 
     async def _upload(self, path: str, entry: Entry) -> None:
         if entry.kind == LINK:
-            await self._call("MakeLink", path=self._remote_path(path), target=entry.link_target)
+            await files.make_link(self._sandbox, self._remote_path(path), entry.link_target)
             return
         parent, name = posixpath.split(self._remote_path(path))
         archive = partial(self._local.pack, path, name)
         with suppress(FileNotFoundError):  # it was removed meanwhile
             result = await run_copy(
-                self._connection,
-                lambda it: it.upload_parts(archive, self._sandbox, parent),
+                self._sandbox.connection,
+                lambda it: it.upload_parts(archive, self._sandbox.id, parent),
                 keep_owners=_keeps_owners(),
             )
             if result.failed:
@@ -315,7 +311,7 @@ class Bind:
 
     async def _list_remote(self, path: str) -> Tree:
         entries = {}
-        for each in (await self._call("ListFiles", path=self._remote_path(path))).files:
+        for each in await files.list_directory(self._sandbox, self._remote_path(path)):
             name = posixpath.basename(each.path)
             child = posixpath.join(path, name)
             is_valid_name = name not in ("", ".", "..") and "\0" not in name
@@ -330,7 +326,7 @@ class Bind:
     async def _scan_remote(self) -> tuple[Tree, _Problems]:
         """Return all entries in the sandbox, and the directories that could not be listed."""
         try:
-            tree = {"": _to_entry(await self._call("StatFile", path=self._target))}
+            tree = {"": _to_entry(await files.stat(self._sandbox, self._target))}
         except NotFoundError:
             return {}, {}
         waiting = [""] if tree[""].kind == DIRECTORY else []
@@ -377,13 +373,7 @@ class Bind:
         """Yield a temporary file with the content of a file of the sandbox."""
         if entry.size_bytes > 2 * self._bytes_max:  # it has holes
             raise ClientError("the files would be larger than the disk of the sandbox")
-        request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote_path(path))
-        parts = download(
-            self._connection,
-            lambda stubs: stubs.sandboxes.ReadFile,
-            request,
-            idle_timeout_s=self._connection.sandbox_timeout_s,
-        )
+        parts = files.read_stream(self._sandbox, self._remote_path(path))
         with tempfile.TemporaryFile() as copy:
             async for part in parts:
                 # If the file has grown since the scan, the next pull copies it again.
@@ -432,15 +422,13 @@ class Bind:
 
 async def mark_disk(connection: Connection, sandbox: str) -> None:
     """Mark the disk of a sandbox as the one that receives the files of its mounts."""
-    request = pb.MakeLinkRequest(sandbox=sandbox, path=MARK, target=sandbox)
-    await connection.call(lambda stubs: stubs.sandboxes.MakeLink, request)
+    await files.make_link(SandboxRef(connection, sandbox), MARK, sandbox)
 
 
 async def is_same_disk(connection: Connection, sandbox: str) -> bool:
     """Return whether a sandbox still has the disk that was marked."""
-    request = pb.StatFileRequest(sandbox=sandbox, path=MARK)
     try:
-        marker = await connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
+        marker = await files.stat(SandboxRef(connection, sandbox), MARK)
     except NotFoundError:
         return False
     return bool(marker.link_target == sandbox)

@@ -10,6 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import PrismError
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import positive_duration
 from prism_client.sync import event_loop
 
@@ -65,9 +67,9 @@ class Leases:
         while True:
             await asyncio.sleep(self._interval_s)
             # `Sandbox.update` would first wait until the sandbox has started.
-            request = pb.UpdateSandboxRequest(sandbox=sandbox_id, ttl=ttl)
+            request = pb.UpdateSandboxRequest(ttl=ttl)
             try:
-                await self._connect().call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+                await sandboxes.update(SandboxRef(self._connect(), sandbox_id), request)
             except PrismError as error:
                 # The next renewal comes long before the lease expires.
                 _log.info("The lease of sandbox %s was not renewed: %s", sandbox_id, error)

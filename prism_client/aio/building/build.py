@@ -30,8 +30,9 @@ from prism_client.aio.images import (
     list_images,
 )
 from prism_client.aio.lifecycle import create_sandbox
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
@@ -453,8 +454,7 @@ class _Build:
 
     async def _digest_of(self, sandbox: AsyncSandbox) -> str:
         """Return the digest of the image from which a sandbox has started."""
-        request = sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
-        found = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        found = await sandboxes.get(reference_of(sandbox))
         timeout_s = start_timeout_s(self._sandbox_options)
         return (await wait_until(self._connection, found, READY, timeout_s=timeout_s)).image_digest
 

@@ -9,12 +9,11 @@ from contextlib import AsyncExitStack, suppress
 from hashlib import sha256
 from typing import Final
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_contract.errors import PrismError
 from prism_contract.image_names import BUILD_CACHE_VOLUME, is_cache_volume
@@ -74,9 +73,8 @@ class CacheVolumes:
                 wanted = {at: each for at, each in wanted.items() if not _is_exclusive(each)}
         if not wanted or not self._can_mount:
             return {}
-        request = pb.GetSandboxRequest(sandbox=files.sandbox.id)
         try:
-            sandbox = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+            sandbox = await sandboxes.get(reference_of(files.sandbox))
             # A volume can be at only one path. Of the caches with the same id, the last gets it.
             paths = {
                 _name(sandbox.node_id, cache_id(options, path)): path

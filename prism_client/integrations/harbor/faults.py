@@ -10,6 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import get_with_usage
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import READY, condition_of
 from prism_client.compat import wait_for
 from prism_client.integrations.faults import is_in_recovery
@@ -127,10 +129,7 @@ class Faults:
         return has_ended or _has_moved(now, initial)
 
     async def _list_execs(self, sandbox: pb.Sandbox) -> pb.ListExecsResponse:
-        request = pb.ListExecsRequest(sandbox=sandbox.id)
-        return await self._connection.to(sandbox).call(
-            lambda stubs: stubs.sandboxes.ListExecs, request
-        )
+        return await commands.list_all(SandboxRef(self._connection, sandbox))
 
     async def check(self) -> None:
         """Look for faults that no call has noticed, such as the end of another service.
