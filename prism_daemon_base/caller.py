@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import quote, unquote
 
 import grpc
 import grpc.aio
@@ -35,8 +36,8 @@ REQUEST_ID: Final = "x-request-id"
 #: Metadata key of the address of an HTTP client, as the gateway has seen it.
 FORWARDED_FOR: Final = "x-forwarded-for"
 #: Metadata key of a control node's call to an agent. Its value is the name of the identity that
-#: makes the original call.
-CALLER_NAME: Final = "prism-caller"
+#: makes the original call, percent-encoded, because gRPC refuses values that are not ASCII.
+_CALLER_NAME: Final = "prism-caller"
 #: A longer value in the metadata of a call is truncated.
 _LENGTH_MAX: Final = 128
 #: Clients may send the ids of other systems, such as UUIDs and trace ids. The characters are
@@ -176,13 +177,19 @@ def agent_metadata() -> tuple[tuple[str, str], ...]:
     pairs = (
         (ORIGIN, client.get()),
         (REQUEST_ID, request_id.get()),
-        (CALLER_NAME, current.name),
+        (_CALLER_NAME, quote(current.name[:_LENGTH_MAX], safe=" ()+/:@", errors="replace")),
         (PROJECT, current.project),
         (FORWARDED_FOR, forwarded_for_addresses()),
         (KNOWN_RECOVERIES, known_recoveries()),
         *retry_metadata(),
     )
     return (*(pair for pair in pairs if pair[1]), *trace_context.metadata())
+
+
+def forwarded_name() -> str:
+    """Return the name of the identity for which a control node makes the current call, if any."""
+    encoded = next((value for key, value in metadata.get() if key == _CALLER_NAME), "")
+    return unquote(encoded)[:_LENGTH_MAX]
 
 
 def forwarded_for_addresses() -> str:

@@ -176,7 +176,7 @@ class CallerCheck:
 def _original_caller() -> Caller:
     """Return the user on whose behalf a control node makes the call. Used only for logs."""
     metadata = caller.metadata.get()
-    name = caller.metadata_text(metadata, caller.CALLER_NAME)
+    name = caller.forwarded_name()
     if not name:
         return _CONTROL_NODE
     return Caller(name, project=caller.metadata_text(metadata, caller.PROJECT))
