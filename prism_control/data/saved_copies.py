@@ -51,7 +51,7 @@ class SavedCopies:
                 now_s = time.monotonic()
                 self._retry_s = {key: at for key, at in self._retry_s.items() if at > now_s}
                 copying = {key: task for key, task in copying.items() if not task.done()}
-                for row in needing_copy(self._api.machine(), time.time_ns() // 1_000_000):
+                for row in needing_copy(self._api.machine(), self._api.clock.now_ms()):
                     is_free = row.node_id not in copying and len(copying) < _COPIES_MAX
                     if is_free and row.id not in self._retry_s:
                         copying[row.node_id] = group.create_task(self._try_copy(row))

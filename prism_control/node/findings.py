@@ -203,7 +203,7 @@ def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
         (it.segment_write_seconds / max(1, it.segment_writes), name) for name, it in work.items()
     )
     if write_s > _WRITE_S_MAX:
-        text = f"{name} needs {write_s:.1f} s to replicate a step, and each sync waits for that"
+        text = f"{name} needs {write_s:.1f} s to replicate a step, and calls wait for that"
         yield _finding(topic, text, "PrismReplicationSlow")
 
 

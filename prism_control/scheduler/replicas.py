@@ -40,7 +40,7 @@ _NODE_TASKS_MAX: Final = 2
 #: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
 #: indexes of each.
 _BASES_MAX: Final = 3
-#: Maximum rows in each of the two phases of a pass (scanning and planning). In a small cluster,
+#: Maximum rows in each phase of a pass (new objects, the scan, and planning). In a small cluster,
 #: a pass takes a few milliseconds.
 _ROWS_PER_PASS: Final = 500
 #: Backoff before a copy to the same node is retried. It doubles with each failure.
@@ -176,8 +176,9 @@ class ReplicaPlanner:
     def __init__(self) -> None:
         #: References that this round over the catalogue has not examined yet, the next one last.
         self._unexamined: list[str] = []
-        #: Those of them that are new, or for which a create waits.
-        self._noticed: set[str] = set()
+        #: References that are new, or for which a create waits, the next one first. They have their
+        #: own queue, so that a steady flow of them cannot keep the round from its end.
+        self._noticed: dict[str, None] = {}
         #: The gaps that count toward `_WIDENED_MAX`.
         self._widened: set[_Gap] = set()
         #: The gaps that have given up such a turn after several failures, the next one first. Each
@@ -236,8 +237,7 @@ class ReplicaPlanner:
 
     def notice(self, references: Collection[str]) -> None:
         """Examine new objects in the next pass, and not only when their turn comes."""
-        self._unexamined += references
-        self._noticed.update(references)
+        self._noticed.update(dict.fromkeys(references))
 
     def plan(
         self, machine: Machine, now_ms: int, short_of_space: Collection[str]
@@ -303,15 +303,18 @@ class ReplicaPlanner:
         self._missing_by_owner.setdefault(owner, {}).setdefault(gap, since_ms)
 
     def _examine(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
-        """Continue the scan over all objects."""
+        """Examine the noticed objects, and continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
             self._unexamined = list(rows)
-        for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
+        noticed = [*islice(self._noticed, _ROWS_PER_PASS)]
+        references = dict.fromkeys((*self._unexamined[-_ROWS_PER_PASS:], *noticed))
+        for row in filter(None, map(rows.get, references)):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
                 if _is_missing(machine, nodes, gap) or self._admit_crowded(machine, nodes, gap):
                     self._add_gap(gap, row.owner, now_ms)
-        self._noticed.difference_update(self._unexamined[-_ROWS_PER_PASS:])
+        for reference in noticed:
+            del self._noticed[reference]
         del self._unexamined[-_ROWS_PER_PASS:]
         self._resume(machine, nodes, now_ms)
 

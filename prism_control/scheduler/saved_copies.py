@@ -15,7 +15,11 @@ COPY_AFTER_MS: Final = 3000
 
 
 def needing_copy(machine: Machine, now_ms: int) -> list[SandboxRow]:
-    """Return the saved sandboxes that have no copy and can get one now, the oldest first."""
+    """Return the saved sandboxes that have no copy and can get one now, the oldest first.
+
+    `now_ms` is the time of the cluster's clock. After a clock was set back, a sandbox can have been
+    saved in the future. Its copy does not wait until that time.
+    """
     ready = {node.id: node for node in machine.nodes() if node.state is NodeState.READY}
     if len(ready) < 2 and not any(map(object_store_of, ready.values())):
         return []
@@ -29,6 +33,6 @@ def needing_copy(machine: Machine, now_ms: int) -> list[SandboxRow]:
         and is_saved_on_node(row)
         and row.node_id in ready
         and row.id not in moving
-        and now_ms - row.end_ms >= COPY_AFTER_MS
+        and abs(now_ms - row.end_ms) >= COPY_AFTER_MS
     ]
     return sorted(rows, key=lambda row: (row.end_ms, row.id))

@@ -1,7 +1,6 @@
 """Finds histories in the replicated state and in the archive, and searches both."""
 
 import asyncio
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
@@ -52,7 +51,7 @@ async def find_history(api: ApiContext, owner: str, reference: str) -> Found | N
         PrismError: The index has failed, or lacks a part that may have the history.
     """
     histories = api.machine().histories
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = api.expiry_time_ms()
     rows = histories.of_owner(owner)
     if reference in rows:
         return Found(rows[reference])
@@ -160,7 +159,7 @@ class Searcher:
     async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, Missing]:
         labels = set(validate_labels(request.label_selector, "label_selector").items())
         machine = self._api.machine()
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = self._api.expiry_time_ms()
         # Both are read at one moment, so each history is in exactly one of them.
         rows = [*machine.histories.of_owner(owner).values()]
         parts = machine.histories.archive.of_owner(owner)

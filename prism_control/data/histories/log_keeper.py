@@ -101,7 +101,8 @@ class LogKeeper:
         self._group = asyncio.TaskGroup()
         #: The ids of the logs for the next pass.
         self._watched = set[str]()
-        #: The ids of the logs for one of the next passes. Each pass takes `_CHANGES_MAX`.
+        #: The ids of the logs for one of the next passes. Each pass takes the first
+        #: `_CHANGES_MAX`, so that logs that are put back cannot keep the others waiting.
         self._unchecked = dict.fromkeys(api.machine().histories.logs.rows)
         #: The ids of the logs that lack a replica until some node changes.
         self._stuck: set[str] = set()
@@ -192,7 +193,7 @@ class LogKeeper:
         machine = self._api.machine()
         now_s = asyncio.get_running_loop().time()
         logs = machine.histories.logs
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = self._api.clock.now_ms()
         planner = LogPlanner(machine, self._api.copies_wanted, self._short_nodes())
         self._watch_changed_nodes(planner)
         self._avoided = {
@@ -204,8 +205,9 @@ class LogKeeper:
         self._news = {}
         changes: list[tuple[ChangeLog, int]] = []
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
-        for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
-            self._watched.add(self._unchecked.popitem()[0])
+        for log_id in [*itertools.islice(self._unchecked, _CHANGES_MAX)]:
+            del self._unchecked[log_id]
+            self._watched.add(log_id)
         self._watch_crowded(_WIDENED_MAX - copies)
         self._checks.begin_routine(planner, logs.rows, now_ms)
         memory = self._api.memory
@@ -217,7 +219,7 @@ class LogKeeper:
         watched = sorted(self._watched | logs.busy)
         self._watched = set()
         for log in filter(None, map(logs.rows.get, watched)):
-            known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
+            known, progress = self._apply_news(planner, log, news.get(log.id))
             avoided = self._avoided.get(log.id, ())
             is_crowded = log.is_complete and planner.is_crowded(log, avoided)
             if is_crowded:
@@ -275,7 +277,7 @@ class LogKeeper:
         self._roles = latest
 
     def _apply_news(
-        self, planner: LogPlanner, log: LogRow, news: _News | None, now_ms: int
+        self, planner: LogPlanner, log: LogRow, news: _News | None
     ) -> tuple[LogRow, Progress]:
         writer = self._api.machine().node(log.writer)
         if log.problem and (writer is None or writer.state is NodeState.LOST):
@@ -300,7 +302,7 @@ class LogKeeper:
             avoided.update((it, end_s) for it in log.places if it in failed)
         problem = _lag_reason(planner, log, status, failed)
         if log.writer in planner.roles.sources and not log.is_complete:
-            log = _with_problem(log, problem, status, now_ms)
+            log = _with_problem(log, problem, status)
         is_complete = status.is_complete and news.is_final and news.log.streams == log.streams
         complete_bytes = status.size_bytes if is_complete else None
         return log, Progress(caught_up, complete_bytes, status.is_awaited)
@@ -516,12 +518,12 @@ def _lag_reason(
     return planner.obstacle(log) if len(log.holders) > 1 else None
 
 
-def _with_problem(
-    log: LogRow, lag_reason: str | None, status: steps_pb2.LogStatus, now_ms: int
-) -> LogRow:
+def _with_problem(log: LogRow, lag_reason: str | None, status: steps_pb2.LogStatus) -> LogRow:
     """Return a log with the problem that users see: the lag of its replicas, a gap, or none."""
     if lag_reason:
-        since_ms = log.lag_since_ms or max(1, now_ms - max(0, status.lag_ms))
+        # Status pages and metrics compare this time with the wall clock.
+        wall_ms = time.time_ns() // 1_000_000
+        since_ms = log.lag_since_ms or max(1, wall_ms - max(0, status.lag_ms))
         return replace(log, problem=sanitize_agent_text(lag_reason, 300), lag_since_ms=since_ms)
     required = (it for place, it in status.targets.items() if place not in log.optional)
     if log.lag_since_ms and not all(it.has_caught_up for it in required):

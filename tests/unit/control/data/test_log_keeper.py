@@ -5,11 +5,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
+from prism.agent.v1.agent_pb2 import Vitals
 from prism.agent.v1.steps_pb2 import LogStatus, UpdateLogsResponse
 
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.histories import log_keeper
 from prism_control.node import findings
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.state.logs import STORE, ChangeLog
 from tests.rigs.state_builders import Driver
 from tests.unit.control.state.histories import first_log, three_nodes
@@ -25,6 +27,7 @@ class Keeper(log_keeper.LogKeeper):
         self.metrics = Mock()
         api = Mock(machine=lambda: driver.machine, memory=self.memory, copies_wanted=2)
         api.leader_term.return_value = 1
+        api.clock.now_ms = lambda: driver.now_ms
         api.submit_all = AsyncMock(side_effect=lambda it: driver.run(*(each for each, _ in it)))
         super().__init__(api, tuple, self.metrics)
 
@@ -87,3 +90,28 @@ async def test_a_store_that_a_node_has_replaced_is_no_lag_but_has_a_metric(keepe
     vars(log_keeper.LogKeeper)["_report_lag"](keeper)
     keeper.metrics.history_lag.set.assert_called_with(0)
     keeper.metrics.logs_without_store.set.assert_called_with(1)
+
+
+async def test_the_age_of_a_log_is_measured_with_the_clock_of_the_cluster(
+    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LogPlanner, "plan", plan := Mock(side_effect=lambda log, *_, **__: log))
+    await keeper.hear()
+    assert plan.call_args.args[3] == keeper.driver.now_ms
+
+
+def test_a_slow_replication_says_what_waits_for_it() -> None:
+    vitals = Vitals(work={"segment_write_seconds": 6, "segment_writes": 2})
+    *_, slow = findings.speed({"n1": vitals}, 0)
+    assert slow.text == "n1 needs 3.0 s to replicate a step, and calls wait for that"
+
+
+async def test_logs_that_are_put_back_do_not_keep_others_from_their_turn(
+    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await keeper.hear()
+    monkeypatch.setattr(log_keeper, "_CHANGES_MAX", 1)
+    waiting = vars(keeper)["_unchecked"]
+    waiting.update(dict.fromkeys(("waits", "put-back")))
+    await keeper.hear()
+    assert [*waiting] == ["put-back"]

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from prism_contract.names import MACHINE_LABEL, ZONE_LABEL
+from prism_control.batching.clock import ClusterClock
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.histories.log_keeper import LogKeeper
 from prism_control.node import findings
@@ -132,6 +133,7 @@ async def test_a_finished_log_is_planned_again_when_a_zone_appears(
     nodes.run(ChangeLog.to(planner.plan(first_log(nodes), Progress((), 9), (), 0)))
     api = Mock(machine=lambda: nodes.machine, memory=LeaderMemory(), copies_wanted=2)
     api.submit_all = AsyncMock(side_effect=lambda it: nodes.run(*(each for each, _ in it)))
+    api.clock = ClusterClock()
     keeper = LogKeeper(api, tuple, Mock())
     plan = vars(LogKeeper)["_plan"]
     await plan(keeper)
@@ -277,6 +279,7 @@ async def test_logs_that_move_apart_leave_room_for_a_log_with_one_replica(
     nodes.add("b1")
     api = Mock(machine=lambda: nodes.machine, memory=LeaderMemory(), copies_wanted=2)
     api.submit_all = AsyncMock(side_effect=lambda it: nodes.run(*(each for each, _ in it)))
+    api.clock = ClusterClock()
     keeper = LogKeeper(api, tuple, Mock())
     plan = vars(LogKeeper)["_plan"]
     await plan(keeper)

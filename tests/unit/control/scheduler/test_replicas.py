@@ -389,3 +389,13 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
     assert replaced_versions(cluster.machine, [versions]) == versions[:1]
     cluster.run(ChangeInstances((InstanceChange("b", "cpu", ENDING),)))
     assert replaced_versions(cluster.machine, [versions]) == []
+
+
+@pytest.mark.parametrize("new_per_pass", [1, 600])
+def test_a_lost_replica_is_made_again_while_new_objects_keep_arriving(new_per_pass):
+    cluster = Nodes("a", "b", "c")
+    cluster.save(READY, "a")
+    assert cluster.settle() == ["b"]
+    cluster.run(c.SuspectNode("a", "i1", 0), c.LoseNode("a", "i1", 0))
+    cluster.planner.notice([f"snapshot://new-{it}" for it in range(new_per_pass)])
+    assert [task.node_id for task in cluster.plan()] == ["c"]

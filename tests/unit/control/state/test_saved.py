@@ -619,3 +619,8 @@ def test_a_failed_start_from_the_copy_keeps_the_copy_and_names_it(is_cut_off: bo
         assert where(driver) == (S.FAILED, "n2")
         assert driver.machine.catalogue.named(COPY) is not None
         assert "no peer; `prismctl create --snapshot paused-name-s1-" in driver.sandbox().message
+
+
+def test_a_copy_does_not_wait_for_a_clock_that_was_set_back() -> None:
+    driver = saved()
+    assert needing_copy(driver.machine, driver.now_ms - 3_600_000) == [driver.sandbox()]
