@@ -23,6 +23,7 @@ from prism_contract.image_names import (
     split_owner,
     without_owner,
 )
+from prism_contract.limits import MIB
 from prism_contract.names import generate_id
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.calls.agent_calls import (
@@ -50,6 +51,9 @@ _REPORT_TIMEOUT_S: Final = 2.0
 _REMOVE_TIMEOUT_S: Final = 60.0
 #: How many nodes are asked first for a source of an object. All nodes may have a popular one.
 _SOURCES_MAX: Final = 3
+#: Size limit for the row of an object, which all control nodes keep in memory. Its largest part is
+#: the spec of a snapshot, with up to 512 KiB.
+_ROW_BYTES_MAX: Final = 1 * MIB
 #: Digests and ids from agents. They are replicated and shown to users.
 _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
 
@@ -80,7 +84,7 @@ def image_row(
     """Return the row for an image that a node has stored. `name` includes the owner.
 
     Raises:
-        WrongAnswerError: Its digests are invalid.
+        WrongAnswerError: Its digests are invalid, or its description is too large.
     """
     check_ids(node.name, image.digest, image.content_digest)
     kind = Kind.IMAGE
@@ -92,7 +96,7 @@ def image_row(
     elif parse_version(name)[0]:
         kind = Kind.RECORDING
         gaps = describe_gaps(read_gaps(image.config_json))
-    return SavedRow(
+    row = SavedRow(
         reference=object_reference(split_owner(name)[0], lease, part),
         name=short_name(name),
         kind=kind,
@@ -104,6 +108,8 @@ def image_row(
         copies=copies,
         details=recording_pb2.Recording(not_recorded=gaps).SerializeToString(),
     )
+    _check_size(node.name, row)
+    return row
 
 
 def snapshot_save(
@@ -146,6 +152,7 @@ def snapshot_save(
         added_bytes=snapshot.added_bytes,
         programs=programs,
     )
+    _check_size(node.name, row)
     base = SavedRow(
         reference=object_reference(owner, lease, 1),
         name=details.image,
@@ -170,6 +177,13 @@ def check_ids(node_name: str, *texts: str) -> None:
     """Raise a WrongAnswerError if a digest or an id that a node has sent is invalid."""
     if not all(map(_ID.fullmatch, texts)):
         raise WrongAnswerError(f"node {node_name} has sent an invalid digest or id")
+
+
+def _check_size(node_name: str, row: SavedRow) -> None:
+    if row.row_bytes > _ROW_BYTES_MAX:
+        raise WrongAnswerError(
+            f"node {node_name} has described {row.plain_name} with more than {_ROW_BYTES_MAX} bytes"
+        )
 
 
 def is_build_cache(reference: str) -> bool:
