@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 #: Time to connect to an agent. A firewall that drops packets causes this delay once.
 _CONNECT_TIMEOUT_S: Final = 2.0
-#: Time for an agent to connect to the program.
+#: Time for all attempts of one request to connect to the program directly.
 _OPEN_TIMEOUT_S: Final = 10.0
 #: How long the gateway does not try again to reach an agent that it could not reach.
 _UNREACHABLE_S: Final = 60.0
@@ -171,6 +171,8 @@ class Permission:
     on_unused: Callable[[], object] = lambda: None
     streams: set[DirectStream] = field(default_factory=set)
     has_ended: bool = False
+    #: Ends the grant. It runs only while there is no connection.
+    _idle_timer: asyncio.TimerHandle | None = None
 
     async def watch(self, is_withdrawn: Callable[[Grant], Awaitable[bool]]) -> None:
         """Wait until the control plane withdraws the grant, and close all connections then."""
@@ -188,8 +190,11 @@ class Permission:
         """
         stream = DirectStream(self.port.secret, self._remove)
         self.streams.add(stream)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         try:
-            if await self._open(stream) and not self.has_ended:
+            await self._connect_to_agent(stream)
+            if await stream.wait_open() and not self.has_ended:
                 return stream
         except BaseException:
             stream.close()
@@ -198,14 +203,6 @@ class Permission:
         stream.close()
         self._remove(stream)
         return None
-
-    async def _open(self, stream: DirectStream) -> bool:
-        """Connect a stream; return whether the agent has connected it to the program."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_OPEN_TIMEOUT_S):
-                await self._connect_to_agent(stream)
-                return await stream.wait_open()
-        return False  # the program has not accepted the connection
 
     async def _connect_to_agent(self, stream: DirectStream) -> None:
         address = parse_address(self.port.address, "address")
@@ -225,14 +222,21 @@ class Permission:
             raise ConnectionError("no answer") from None
 
     def _remove(self, stream: DirectStream) -> None:
+        if self.streams == {stream}:
+            self._idle_timer = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._end)
         self.streams.discard(stream)
-        if not self.streams:
-            asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._end_if_unused)
 
-    def _end_if_unused(self) -> None:
-        if not self.streams:
-            self.has_ended = True
-            self.on_unused()
+    def _end(self) -> None:
+        self.has_ended = True
+        self.on_unused()
+
+
+@asynccontextmanager
+async def direct_attempts() -> AsyncIterator[None]:
+    """Leave the block without an error if the program does not accept a connection in time."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_OPEN_TIMEOUT_S):
+            yield
 
 
 class Permissions:
@@ -258,7 +262,7 @@ class Permissions:
     async def connect(self, key: Hashable) -> DirectStream | None:
         """Return a new connection if an earlier grant allows it; otherwise None."""
         permission = self._cache.get(key)
-        if permission is None:
+        if permission is None or not self.can_reach(permission.port.address):
             return None
         return await self._connect(permission)
 

@@ -23,7 +23,7 @@ from prism_contract.errors import (
 from prism_contract.rpc.status import RemoteError
 from prism_gateway.cluster import check_id, get_sandbox
 from prism_gateway.hosts import SandboxPort
-from prism_gateway.ports.direct import DirectStream, Permission, Permissions
+from prism_gateway.ports.direct import DirectStream, Permission, Permissions, direct_attempts
 from prism_gateway.responses import RefusedError
 
 #: Time to connect to a control node, and again to get a grant from it.
@@ -87,15 +87,17 @@ class Tunnel:
         """
         check_id(self._target.sandbox)
         permissions = self._permissions
-        if permissions is None or not permissions.can_reach(self._target.sandbox):
+        if permissions is not None and permissions.can_reach(self._target.sandbox):
+            async with direct_attempts():
+                await self._open_directly(permissions)
+        if self.direct is None:
+            # A control node also reports why the port cannot be opened.
             await self._call()
-        else:
-            await self._open_directly(permissions)
         if permissions is not None:
             permissions.ways.labels("control" if self.direct is None else "direct").inc()
 
     async def _open_directly(self, permissions: Permissions) -> None:
-        """Open a connection to the agent if possible; otherwise one over a control node."""
+        """Open a connection to the agent if that is possible."""
         self.direct = await permissions.connect(self.key)
         if self.direct is not None:
             return
@@ -112,9 +114,6 @@ class Tunnel:
                 self.direct = await permissions.connect_first(
                     self.key, self._target.sandbox, permission, self._is_withdrawn
                 )
-        if self.direct is None:
-            # Fall back to a control node, which also reports why the port cannot be opened.
-            await self._call()
 
     async def _ask_for_grant(self) -> Permission:
         link = await self._connection.connect(Deadline(_CONNECT_TIMEOUT_S))

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import grpc.aio
 import pytest
@@ -27,7 +28,8 @@ from prism_contract.rpc.status import DETAILS_KEY, code_of, to_status
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
-from prism_gateway.ports.direct import Permissions
+from prism_gateway.ports import direct
+from prism_gateway.ports.direct import Permission, Permissions
 from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.responses import RefusedError
 from tests.rigs.waiting import until
@@ -186,3 +188,44 @@ async def test_a_node_cannot_keep_a_connection_that_the_control_plane_has_withdr
     with pytest.raises(RefusedError):
         await asyncio.wait_for(tunnel.read(), 20)
     agent.close()
+
+
+async def test_a_grant_ends_one_idle_timeout_after_its_last_connection(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await start_agent(setup.control)
+    loop = asyncio.get_running_loop()
+    call_later = loop.call_later
+    idle_s = 3600.5
+    timers: list[asyncio.TimerHandle] = []
+
+    def record(delay_s: float, *call: Any, **options: Any) -> asyncio.TimerHandle:
+        timer = call_later(delay_s, *call, **options)
+        if delay_s == idle_s:
+            timers.append(timer)
+        return timer
+
+    monkeypatch.setattr(direct, "_IDLE_TIMEOUT_S", idle_s)
+    monkeypatch.setattr(loop, "call_later", record)
+    permission = Permission(Grant(address=setup.control.agent, secret=SECRET), None)
+    for _ in range(3):
+        stream = await permission.connect()
+        assert stream is not None
+        stream.close()
+        await until(lambda: not permission.streams)
+    agent.close()
+    assert [each.cancelled() for each in timers] == [True, True, False]
+
+
+async def test_a_request_waits_only_once_for_a_program_that_accepts_no_connection(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await start_agent(setup.control)
+    first = await setup.open()
+    hang = Mock(side_effect=lambda _: asyncio.Event().wait())
+    monkeypatch.setattr(Permission, "_connect_to_agent", hang)
+    monkeypatch.setattr(direct, "_OPEN_TIMEOUT_S", 0.01)
+    assert await setup.read() == b"control"
+    first.close()
+    agent.close()
+    assert hang.call_count == 1
