@@ -35,6 +35,9 @@ _SPARED_FRACTION: Final = 1 / 8
 _HANDSHAKE_BYTES_MAX: Final = 2 * HEAD_BYTES_MAX
 #: The WebSocket close code for a server that is overloaded.
 _TRY_AGAIN_LATER: Final = 1013
+#: After a WebSocket is lost, the application has this time to forward the client's last messages.
+#: While it waits for a program that does not read, it does not see the loss itself.
+_LOST_SOCKET_TIMEOUT_S: Final = 60.0
 
 
 class _BlockedProtocol(asyncio.Protocol):
@@ -290,6 +293,8 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
 
     #: Set while the rest of the data waits for its turn.
     _next_turn: asyncio.TimerHandle | None = None
+    #: The task of the application.
+    _task: asyncio.Task[Any] | None = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -324,9 +329,17 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
             self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop counting the buffered message."""
+        """Stop counting the buffered message, and limit the time that the application has left."""
         self._stored.set(0)
         super().connection_lost(exc)
+        if self._task is not None:
+            timer = self.loop.call_later(_LOST_SOCKET_TIMEOUT_S, self._task.cancel)
+            self._task.add_done_callback(lambda _: timer.cancel())
+
+    async def run_asgi(self) -> None:
+        """Run the application."""
+        self._task = asyncio.current_task()
+        await super().run_asgi()
 
     def handle_events(self) -> None:
         """Handle received messages. If there are very many, handle the rest after a pause."""

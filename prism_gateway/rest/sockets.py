@@ -30,6 +30,7 @@ from prism_gateway.rest.messages import (
     to_json,
     write_json,
 )
+from prism_gateway.rest.socket_input import SocketInput
 
 #: Timeout for the first message of a client.
 _START_TIMEOUT_S: Final = 30.0
@@ -134,17 +135,16 @@ class SocketCall:
         stream = await self._call.open(first)
         try:
 
-            async def forward_requests() -> None:
-                while (event := await receive())["type"] != "websocket.disconnect":
-                    for request in await self._to_requests(event):
-                        await stream.write(request)
+            async def write(event: Mapping[str, Any]) -> None:
+                for request in await self._to_requests(event):
+                    await stream.write(request)
 
             async def forward_responses() -> None:
                 while (response := await stream.read()) is not None:
                     checker.check(response)
                     await send({"type": "websocket.send", **self._to_message(response)})
 
-            await run_until_first_ends(forward_responses(), forward_requests())
+            await run_until_first_ends(forward_responses(), SocketInput(receive).forward(write))
         finally:
             stream.cancel()
 

@@ -402,3 +402,24 @@ async def test_a_client_that_has_long_read_nothing_does_not_keep_others_out(
     await slow.readuntil(b"200 OK")
     other, _ = await server.connect(REQUEST)
     assert (b"200" if is_stalled else b"503") in await other.readline()
+
+
+async def test_an_application_that_does_not_see_the_loss_of_its_websocket_is_cancelled(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_ended = asyncio.Event()
+
+    async def wait_for_program(_scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        await send({"type": "websocket.accept"})
+        try:
+            await asyncio.Event().wait()
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(protocol, "_LOST_SOCKET_TIMEOUT_S", 0.0)
+    server.application = wait_for_program
+    _, writer, _ = await server.open_websocket()
+    assert not has_ended.is_set()
+    writer.transport.abort()
+    await asyncio.wait_for(has_ended.wait(), 20)
