@@ -23,14 +23,14 @@ from prism_client.aio.building.context import Context, Source, path_with_parents
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.modes import change_mode
 from prism_client.aio.building.mounts import mount_all
-from prism_client.aio.building.packing import Owner
+from prism_client.aio.building.packing import Owner, rewrite
 from prism_client.aio.building.patterns import Patterns
 from prism_client.aio.building.plan import make_plan, matches_platform, needs_platform
 from prism_client.aio.building.tarballs import is_tarball, unpack
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import Output
 from prism_contract.errors import PrismError
-from prism_formats.archive.entry import Entry, Kind
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
 from prism_formats.dockerfile.parser import DockerfileError, parse
@@ -576,3 +576,20 @@ async def test_a_file_of_a_stage_is_excluded_by_its_old_name(
     monkeypatch.setattr(files, "upload", upload)
     await files.copy_to(Mock(), ["/a.key"], "/b.txt", Owner(), "base", exclude=Patterns([pattern]))
     assert found == names
+
+
+@pytest.mark.parametrize("size", [0, 5, 3_000_000])
+def test_an_excluded_file_passes_its_data_on_to_its_other_hard_links(size: int) -> None:
+    data = os.urandom(size)
+    archive = b""
+    for name, content in ((b"./x1", b"before"), (b"./x2", data), (b"./x3", b"after")):
+        entry = Entry(name, Kind.FILE, 0o640, size=len(content))
+        archive += encode(entry) + content + padding(len(content))
+    for name in (b"./x4", b"./a", b"./b"):
+        archive += encode(Entry(name, Kind.HARD_LINK, target=b"./x2"))
+    parts = rewrite([Part(archive), Part(END)], Owner(7, 8), exclude=Patterns(["x*"]))
+    (file, content), (link, _) = Entries(list(parts)).found.values()
+    assert content == data
+    assert file == Entry(b"./a", Kind.FILE, 0o640, 7, 8, size=size, type_flag=file.type_flag)
+    assert link.kind is Kind.HARD_LINK
+    assert link.target == file.path

@@ -2,9 +2,12 @@
 
 import os
 import stat
+import tempfile
 import time
+from collections import deque
 from collections.abc import Generator, Iterable, Iterator
-from typing import Final, NamedTuple
+from dataclasses import replace
+from typing import IO, Final, NamedTuple
 
 from prism_client.aio.building.context import Source
 from prism_client.aio.building.modes import change_mode
@@ -97,17 +100,21 @@ def rewrite(
         ClientError: A file cannot be read.
     """
     left_out = frozenset(os.fsencode(path[1:]) for path in OWN if is_root)
-    writer = _Rewriter(owner, mode, left_out, exclude or Patterns(()))
-    reader = ArchiveReader(writer)
-    for part in parts:
-        for problem in part.problems:
-            if not problem.is_warning:
-                raise ClientError(f"{os.fsdecode(problem.path)}: {problem.message}")
-        reader.feed(part.data)
-        yield from _take_parts(writer.buffer)
+    buffer = bytearray()
+    with tempfile.SpooledTemporaryFile(CHUNK_BYTES_MAX) as spool:
+        writer = _Rewriter(owner, mode, left_out, exclude or Patterns(()), spool)
+        reader = ArchiveReader(writer)
+        for part in parts:
+            for problem in part.problems:
+                if not problem.is_warning:
+                    raise ClientError(f"{os.fsdecode(problem.path)}: {problem.message}")
+            reader.feed(part.data)
+            for data in writer.take():
+                buffer += data
+                yield from _take_parts(buffer)
     if not reader.is_complete:
         raise ClientError("the node ended the archive too early")
-    yield Part(bytes(writer.buffer))
+    yield Part(bytes(buffer))
     yield Part(END)
 
 
@@ -119,7 +126,11 @@ def _take_parts(buffer: bytearray) -> Iterator[Part]:
 
 
 class _Rewriter:
-    """Receives the entries of an archive, and writes them again."""
+    """Receives the entries of an archive, and writes them again.
+
+    An archive has the data of hard links only once, with their first name. If that name is left
+    out, the next name needs the data. So `spool` keeps the data of all files that are left out.
+    """
 
     def __init__(
         self,
@@ -127,14 +138,33 @@ class _Rewriter:
         mode: str,
         left_out: frozenset[bytes],
         exclude: Patterns,
+        spool: IO[bytes],
     ) -> None:
         self._left_out = left_out
         self._exclude = exclude
-        self.buffer = bytearray()
         self._owner = owner
         self._mode = mode
+        self._spool = spool
+        #: The output that was not taken yet. A range stands for these bytes of the spool.
+        self._output: deque[bytes | range] = deque()
+        #: By path: the entries that were left out, with the offsets of their data in the spool.
+        self._dropped: dict[bytes, tuple[Entry, int]] = {}
+        #: By the path of such an entry: the hard link that has taken its place.
+        self._new_paths: dict[bytes, bytes] = {}
         self._data_bytes = 0
         self._is_left_out = False
+
+    def take(self) -> Iterator[bytes]:
+        """Yield and remove the output so far."""
+        while self._output:
+            piece = self._output.popleft()
+            if isinstance(piece, bytes):
+                yield piece
+                continue
+            self._spool.seek(piece.start)
+            for offset in piece[::CHUNK_BYTES_MAX]:
+                yield self._spool.read(min(CHUNK_BYTES_MAX, piece.stop - offset))
+            self._spool.seek(0, os.SEEK_END)
 
     def begin(self, entry: Entry) -> None:
         path = entry.path.removeprefix(b"./").strip(b"/")
@@ -145,20 +175,33 @@ class _Rewriter:
             or self._exclude.match(os.fsdecode(path))
         )
         if self._is_left_out:
+            self._dropped[entry.path] = entry, self._spool.tell()
             return
+        self._data_bytes = entry.data_bytes
+        spooled = range(0)
+        if entry.kind is Kind.HARD_LINK and entry.target in self._dropped:
+            first, offset = self._dropped.pop(entry.target)
+            self._new_paths[entry.target] = entry.path
+            entry = replace(first, path=entry.path)
+            spooled = range(offset, offset + entry.data_bytes)
+        elif entry.kind is Kind.HARD_LINK:
+            entry.target = self._new_paths.get(entry.target, entry.target)
         if self._owner is not None:
             entry.uid = self._owner.uid
             entry.gid = self._owner.gid
-        self._data_bytes = entry.data_bytes
-        self.buffer += _encode(entry, self._mode)
+        self._output.append(_encode(entry, self._mode))
+        if spooled:
+            self._output += (spooled, padding(len(spooled)))
 
     def write(self, data: memoryview) -> None:
-        if not self._is_left_out:
-            self.buffer += data
+        if self._is_left_out:
+            self._spool.write(data)
+        else:
+            self._output.append(bytes(data))
 
     def end(self) -> None:
         if not self._is_left_out:
-            self.buffer += padding(self._data_bytes)
+            self._output.append(padding(self._data_bytes))
 
 
 def _encode(entry: Entry, mode: str) -> bytes:
