@@ -1,9 +1,10 @@
 """The handlers for the files of volumes."""
 
 import posixpath
-from collections.abc import Mapping
-from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+import uuid
+from collections.abc import AsyncIterator, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -11,10 +12,15 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from prism_client.aio.connection import Connection
+from prism_client.aio.connection import Connection, complete
 from prism_client.aio.models import to_datetime
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
+from prism_contract.errors import (
+    AlreadyExistsError,
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+)
 from prism_contract.names import shorten
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.fields import (
@@ -77,6 +83,69 @@ class VolumeFile:
             commands.append(["chmod", "--", f"{mode:o}", self.path])
         for command in commands:
             await AsyncSandbox(self.connection, self.sandbox).exec(command, user="root", check=True)
+
+    async def write(
+        self, chunks: AsyncIterator[bytes], fields: Mapping[str, int], *, is_forced: bool
+    ) -> pb.FileInfo:
+        """Write the file, and return its description.
+
+        The file gets its name last. So concurrent writes cannot mix their contents and attributes,
+        and only one of them can create the file. A write with attributes makes a new file, so
+        other hard links keep the old content.
+
+        Raises:
+            AlreadyExistsError: The file exists, and the write is not forced.
+        """
+        if is_forced and not fields:
+            return await self._write_content(chunks)
+        if old := await self._find(may_exist=is_forced):
+            if old.type != pb.FILE_TYPE_REGULAR:  # the node follows a link, and refuses the others
+                await self._write_content(chunks)
+                await self.set_attributes(fields)
+                return await self.stat()
+            fields = {"uid": old.user_id, "gid": old.group_id, "mode": old.mode, **fields}
+        directory = posixpath.dirname(self.path)
+        draft = replace(self, path=f"{directory}/.prism-upload-{uuid.uuid4().hex}")
+        try:
+            await draft._write_content(chunks)
+            await draft.set_attributes(fields)
+            info = await draft.stat()
+            await self._publish(draft.path, is_forced=is_forced)
+        except PrismError as error:
+            error.message = error.message.replace(draft.path, self.path)
+            raise
+        finally:
+            with suppress(PrismError):  # it was moved, or never written
+                await complete(draft.remove)
+        info.path = self.path
+        return info
+
+    async def _write_content(self, chunks: AsyncIterator[bytes]) -> pb.FileInfo:
+        first = pb.WriteFileRequest(sandbox=self.sandbox.id, path=self.path)
+        return await write_file(self.connection, first, chunks)
+
+    async def _find(self, *, may_exist: bool) -> pb.FileInfo | None:
+        with ignore_missing_file():
+            info = await self.stat()
+            if not may_exist:
+                raise AlreadyExistsError(f"{shorten(self.path)} exists already; use force")
+            return info
+        return None
+
+    async def _publish(self, draft: str, *, is_forced: bool) -> None:
+        sandbox = AsyncSandbox(self.connection, self.sandbox)
+        if not is_forced:
+            # Unlike a rename, a hard link never replaces a file. Some file systems have none.
+            linked = await sandbox.exec(["ln", "-T", "--", draft, self.path], user="root")
+            if linked.exit_code == 0:
+                return
+            await self._find(may_exist=False)
+        await sandbox.files.move(draft, self.path)
+
+    async def remove(self) -> None:
+        """Remove the file, or the directory with its contents."""
+        request = pb.RemoveFileRequest(sandbox=self.sandbox.id, path=self.path, recursive=True)
+        await self.connection.call(lambda stubs: stubs.sandboxes.RemoveFile, request)
 
 
 class VolumeContents:
@@ -147,8 +216,7 @@ class VolumeContents:
         file = await self._open(request)
         if file.path == host.DIRECTORY:
             raise InvalidArgumentError("path: the volume itself cannot be removed here")
-        removal = pb.RemoveFileRequest(sandbox=file.sandbox.id, path=file.path, recursive=True)
-        await file.connection.call(lambda stubs: stubs.sandboxes.RemoveFile, removal)
+        await file.remove()
         return Response(status_code=204)
 
     async def _list(self, request: Request) -> Response:
@@ -190,15 +258,9 @@ class VolumeContents:
 
     async def _write(self, request: Request) -> Response:
         file = await self._open(request)
-        fields = _get_fields(request)
-        if not _is_forced(request):
-            with suppress(NotFoundError):
-                await file.stat()
-                raise AlreadyExistsError(f"{shorten(file.path)} exists already; use force")
-        first = pb.WriteFileRequest(sandbox=file.sandbox.id, path=file.path)
-        await write_file(file.connection, first, read_chunks(request.receive))
-        await file.set_attributes(fields)
-        return JSONResponse(_describe(await file.stat()), 201)
+        chunks = read_chunks(request.receive)
+        info = await file.write(chunks, _get_fields(request), is_forced=_is_forced(request))
+        return JSONResponse(_describe(info), 201)
 
 
 class _FileResponse(Response):

@@ -44,7 +44,7 @@ async def open_volume(connection: Connection, volume: volume_pb2.Volume, image: 
     Args:
         connection: A connection to the project of the volume.
         volume: The volume.
-        image: Image of the sandbox. It needs `chown` and `chmod`.
+        image: Image of the sandbox. It needs `chown`, `chmod` and `ln`.
     """
     error: PrismError = NotFoundError(f"the sandbox of volume {volume.name} does not start")
     for _ in range(_ATTEMPTS):

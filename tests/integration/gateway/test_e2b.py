@@ -292,6 +292,36 @@ def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSa
 
 
 @needs.root
+def test_concurrent_writes_to_a_volume_are_not_mixed(gateway: GatewayClient) -> None:
+    volume = gateway.api("POST", "/volumes", {"name": "contested"}).json
+    contents = f"/e2b/volumecontent/{volume['volumeID']}"
+    headers = {"Authorization": f"Bearer {volume['token']}"}
+    users = range(1, 7)
+
+    def write(user: int, query: str) -> int:
+        path = f"{contents}/file?path=/new/a&uid={user}&{query}"
+        written = gateway.request("PUT", path, b"x" * user, headers)
+        if written.status == 201:
+            assert written.json["size"] == written.json["uid"] == user
+        return written.status
+
+    missing = gateway.request("PUT", f"{contents}/file?path=/new/a", b"", headers)
+    assert missing.status == 404
+    assert b"upload" not in missing.body
+    assert gateway.request("POST", f"{contents}/dir?path=/new", headers=headers).status == 201
+    for query, expected in (("mode=384", [201] + [409] * 5), ("force=true", [201] * 6)):
+        with ThreadPoolExecutor(len(users)) as pool:
+            assert sorted(pool.map(write, users, [query] * len(users))) == expected
+        [file] = gateway.request("GET", f"{contents}/dir?path=/new", headers=headers).json
+        assert file["size"] == file["uid"]
+        assert file["mode"] == 0o600
+    plain = gateway.request("PUT", f"{contents}/file?path=/new/a&force=true", b"", headers).json
+    assert plain == gateway.request("GET", f"{contents}/path?path=/new/a", headers=headers).json
+    path = f"/volumes/{volume['volumeID']}"
+    wait_for("the volume is free", lambda: gateway.api("DELETE", path).status == 204)
+
+
+@needs.root
 def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -> None:
     volume = gateway.api("POST", "/volumes", {"name": "notes"}).json
     contents = f"/e2b/volumecontent/{volume['volumeID']}"
