@@ -15,6 +15,8 @@ import pytest
 from prism_client import AsyncPrism, BuildError
 from prism_client.aio.building import build
 from prism_formats.dockerfile.parser import DockerfileError
+from prism_gateway.e2b.templates.labels import Details
+from prism_gateway.e2b.templates.recipes import make_recipe
 from tests import needs
 from tests.integration.building import run_build
 from tests.rigs import saved_images
@@ -351,6 +353,24 @@ async def test_slow_instructions_are_skipped_until_something_changes(
     pruned = project.prismctl("image", "prune")
     assert pruned.stdout.count("localhost/prism/build-cache:") > 2, pruned.stderr
     assert await run() == ["ran-1", "ran-2", "1", "b"]
+
+
+async def test_no_cached_image_lacks_the_uploads_of_an_e2b_template(
+    prism: AsyncPrism, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files_hash = "ab" * 32
+    (directory / ".env").write_text("dot\n")
+    with tarfile.open(directory / files_hash, "w:gz") as tar:
+        for name in (".env", "a.txt"):
+            tar.add(directory / name, name)
+    monkeypatch.setattr(build, "SLOW_S", 0.0)
+    # The second build shares the upload with the first one, but not the copy from there.
+    for target in ("/first", "/second"):
+        step = {"type": "COPY", "args": ["*", target, "0"], "filesHash": files_hash}
+        recipe = make_recipe("busybox:1", {"steps": [step]}, Details())
+        await run_build(prism, directory, recipe.dockerfile)
+    async with prism.create("built:1") as sandbox:
+        assert (await sandbox.exec("cat /second/.env /second/a.txt")).stdout == "dot\na"
 
 
 async def test_a_stage_has_the_files_and_the_settings_of_one_image_though_it_is_replaced(

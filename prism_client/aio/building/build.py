@@ -21,6 +21,7 @@ from prism_client.aio.building import cache
 from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context
 from prism_client.aio.building.files import StageFiles
+from prism_client.aio.building.packing import HIDDEN
 from prism_client.aio.building.plan import Stage, make_plan, matches_platform, needs_platform
 from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
 from prism_client.aio.connection import CleanupStack, Connection
@@ -232,6 +233,8 @@ class _Build:
                 self._keys_are_valid
                 and number < len(keys)
                 and time.monotonic() - last_cached_s > SLOW_S
+                # An image would lack these files, which the next instruction needs.
+                and not (step.name in ("ADD", "COPY") and HIDDEN in step.text)
             ):
                 self.say(f"{title} keeping the files for later builds\n")
                 try:

@@ -69,7 +69,8 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         sandbox=sandbox_id,
         request_id=f"interpreter-{int(time.time() / _START_WINDOW_S)}",
         argv=["python3", f"{_DIRECTORY}/server.py"],
-        cwd=HOME if has_e2b_user else "/",
+        # A program may have removed the home directory.
+        cwd=HOME if has_e2b_user and await files.exists(HOME) else "/",
         # Run as root, as in E2B, so that code can install packages.
         user="root" if has_e2b_user else "",
         # A recovery loses the interpreter's variables. The client must learn that, but a recovery

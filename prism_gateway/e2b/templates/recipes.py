@@ -2,12 +2,14 @@
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
+from prism_client.aio.building.packing import HIDDEN
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_user
 from prism_formats.dockerfile.words import quote
@@ -16,7 +18,7 @@ from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.e2b.users import HOME, LOCKED, SUDOERS, USER
 
 #: The directory for uploaded files during a build. Images do not get this directory.
-_UPLOADS: Final = "/.prism-build/e2b"
+_UPLOADS: Final = f"{HIDDEN}/uploads"
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _MODE: Final = re.compile(r"[0-7]{3,4}")
@@ -39,14 +41,28 @@ echo "{SUDOERS}" > /etc/sudoers.d/{USER}
 chmod 440 /etc/sudoers.d/{USER}
 """
 #: Copies uploaded files. Its arguments are their directory, the source, the destination, the owner
-#: and the permissions, which can be empty. Names with wildcards stand for several files.
+#: and the permissions, which can be empty. Names with wildcards stand for several files. As in
+#: E2B's SDK, and unlike in the shell's own expansion, a wildcard also matches a leading dot.
 _COPY: Final = """\
 set -eu
-source=$2 target=$3 owner=$4 mode=$5 IFS=
+source=$2 target=$3 owner=$4 mode=$5
 case $target in /*) ;; *) target=$PWD/$target ;; esac
 cd "$1"
-set -- $source
-[ -e "$1" ] || [ -L "$1" ] || { echo "$source: no such file" >&2; exit 1; }
+set -- .
+rest=$source/
+while [ -n "$rest" ]; do
+    name=${rest%%/*} rest=${rest#*/}
+    case $name in '' | .) continue ;; esac
+    for each do
+        shift
+        for inner in "$each"/* "$each"/.[!.]* "$each"/..?*; do
+            case ${inner##*/} in $name | "$name")
+                if [ -e "$inner" ] || [ -L "$inner" ]; then set -- "$@" "$inner"; fi
+            esac
+        done
+    done
+done
+[ $# != 0 ] || { echo "$source: no such file" >&2; exit 1; }
 chown -hR "$owner" "$@"
 [ -z "$mode" ] || chmod -R "$mode" "$@"
 make() { [ -d "$1/" ] || { make "${1%/*}"; mkdir -p "$1"; chown "$owner" "$1"; }; }
@@ -168,7 +184,8 @@ class _Writer:
         match kind, arguments:
             case "RUN", [command, *rest] if len(rest) < 2:
                 user = validate_user(rest[0], "user") if rest and rest[0] else self._user
-                self._as_user(step, user, ["/bin/bash", "-l", "-c", command])
+                with self._as_user(step, user):
+                    self.run(step, ["/bin/bash", "-l", "-c", command])
             case "COPY", [source, target, *rest] if len(rest) < 3:
                 owner, mode = [*rest, "", ""][:2]
                 self._copy(step, files_hash, source, target, owner or self._user, mode)
@@ -185,10 +202,11 @@ class _Writer:
             case _:
                 raise InvalidArgumentError(f"{shorten(kind)}: is not supported, or lacks arguments")
 
-    def _as_user(self, step: int, user: str, command: Sequence[str]) -> None:
+    @contextmanager
+    def _as_user(self, step: int, user: str) -> Iterator[None]:
         if user != self._user:
             self.add(step, "USER", user)
-        self.run(step, command)
+        yield
         if user != self._user:
             self.add(step, "USER", self._user)
 
@@ -208,13 +226,10 @@ class _Writer:
             source = re.split(r"[*?\[{]", source)[0].rpartition("/")[0]
         self.files.add(files_hash)
         directory = f"{_UPLOADS}/{files_hash}"
-        self.add(step, "ADD", json.dumps([files_hash, f"{directory}/"]))
-        # With the prefix "./", no file name can be mistaken for an option.
-        self._as_user(
-            step,
-            "root",
-            ["/bin/sh", "-c", _COPY, "copy", directory, f"./{source}", target, owner, mode],
-        )
+        with self._as_user(step, "root"):
+            # No instruction may stand between these two: its cached image would lack the files.
+            self.add(step, "ADD", json.dumps([files_hash, f"{directory}/"]))
+            self.run(step, ["/bin/sh", "-c", _COPY, "copy", directory, source, target, owner, mode])
 
 
 def _with_variables(text: str) -> str:

@@ -159,7 +159,7 @@ async def write_upload(
         async for chunk in chunks:
             size += len(chunk)
             if size > FILES_BYTES_MAX:
-                raise RefusedError(413, "the files of the build are too large")
+                raise _too_large()
             yield chunk
 
     await write_file(connection, first, limited())
@@ -178,7 +178,7 @@ async def fetch_uploads(
 
     Raises:
         InvalidArgumentError: One of them was not uploaded.
-        RefusedError: They are too large.
+        RefusedError: They are too large, or the gateway's disk is almost full.
     """
     missing = set(hashes)
     size = 0
@@ -196,12 +196,20 @@ async def fetch_uploads(
                 async for data in read_file(connection, request):
                     # Programs of the project can replace the file, so `size_bytes` may be wrong.
                     size += len(data)
-                    free = shutil.disk_usage(directory).free
-                    if size > FILES_BYTES_MAX or free - len(data) < _FREE_BYTES_MIN:
+                    if size > FILES_BYTES_MAX:
+                        raise _too_large()
+                    if shutil.disk_usage(directory).free - len(data) < _FREE_BYTES_MIN:
                         raise RefusedError(
-                            413, "the files of the build are too large for the gateway"
+                            507,
+                            "the gateway's disk has no room for the files of the build: it keeps "
+                            f"{_FREE_BYTES_MIN // GIB} GiB of its temporary directory free",
                         )
                     file.write(data)
             missing.remove(entry.name)
     if missing:
         raise InvalidArgumentError("the files of the build are missing; build again")
+
+
+def _too_large() -> RefusedError:
+    limit = f"{FILES_BYTES_MAX / GIB:g} GiB"
+    return RefusedError(413, f"the files of the build are too large: the limit is {limit}")

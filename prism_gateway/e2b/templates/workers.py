@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
@@ -39,7 +40,9 @@ PROGRAM: Final = "prism_gateway.e2b.templates.worker"
 #: Stacks of threads count as memory, and gRPC starts more threads on a machine with more CPUs.
 _START: Final = 'ulimit -Ss 2048 && exec "$0" "$@"'
 #: The variables of the gateway's environment that a worker gets. The others can contain secrets.
-_VARIABLES: Final = ("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ")
+_VARIABLES: Final = ("LANG", "LC_ALL", "TZ")
+#: The variables with lists of directories that a worker gets too.
+_PATH_VARIABLES: Final = ("LD_LIBRARY_PATH", "PATH", "PYTHONPATH")
 _OUT_OF_MEMORY: Final = f"it needed more than {MEMORY_BYTES // MIB} MiB of memory in the gateway"
 #: Why a signal has ended a worker. Python and gRPC abort it if they get no more memory.
 _REASONS_BY_SIGNAL: Final[dict[int, str]] = {
@@ -144,6 +147,10 @@ async def _run(
     if os.geteuid() == 0:
         os.chown(directory, NOBODY, NOBODY)
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
+    for name in filter(os.environ.get, _PATH_VARIABLES):
+        environment[name] = ":".join(map(_for_worker, os.environ[name].split(":")))
+    if cluster.tls_ca:
+        cluster = replace(cluster, tls_ca=_for_worker(cluster.tls_ca))
     process = Child(
         ("/bin/sh", "-c", _START, sys.executable, "-P", "-m", PROGRAM),
         errors=errors,
@@ -174,6 +181,11 @@ async def _run(
     if not message.is_ready and not message.failure:
         unknown = f"its process ended with status {status}; see the log of the gateway"
         raise _failed(_REASONS_BY_SIGNAL.get(-status, unknown))
+
+
+def _for_worker(path: str) -> str:
+    """Return an absolute path. A worker has its own working directory, with the client's files."""
+    return os.path.abspath(path)
 
 
 def _failed(reason: str) -> PrismError:

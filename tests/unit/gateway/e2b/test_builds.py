@@ -86,8 +86,11 @@ async def test_builds_that_start_at_the_same_time_have_a_limit_too(
     assert errors == [QueueFullError] * 5 + [NotFoundError] * 25
 
 
+@pytest.mark.parametrize(
+    ("free_bytes", "message"), [(2**40, "too large"), (2**30, "the gateway's disk has no room")]
+)
 async def test_an_upload_that_grows_does_not_fill_the_disk_of_the_gateway(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    free_bytes: int, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Files:
         def __init__(self, *_: Any) -> None: ...
@@ -105,8 +108,9 @@ async def test_an_upload_that_grows_does_not_fill_the_disk_of_the_gateway(
     monkeypatch.setattr(records, "AsyncFiles", Files)
     monkeypatch.setattr(records, "read_file", read_file)
     monkeypatch.setattr(records, "FILES_BYTES_MAX", 10_000)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free_bytes))
     connection: Any = None
-    with pytest.raises(RefusedError, match="too large"):
+    with pytest.raises(RefusedError, match=message):
         await records.fetch_uploads(connection, [pb.Sandbox()], ["hash"], tmp_path)
     assert (tmp_path / "hash").stat().st_size <= 10_000
 

@@ -63,9 +63,11 @@ def test_invalid_steps_are_refused(step: dict[str, Any], message: str) -> None:
         ("a.txt", "new/", ["new/a.txt"]),
         ("folder", "new", ["new/.hidden", "new/inner/c.txt"]),
         ("folder", "new/.", ["new/.hidden", "new/inner/c.txt"]),
-        ("**/*", "new", ["new/a.txt", "new/folder/.hidden", "new/folder/inner/c.txt"]),
-        ("folder/*", "new", ["new/c.txt"]),
-        ("*", "new", ["new/.hidden", "new/a.txt", "new/inner/c.txt"]),
+        ("**/*", "new", ["new/.env", "new/a.txt", "new/folder/.hidden", "new/folder/inner/c.txt"]),
+        ("folder/*", "new", ["new/.hidden", "new/c.txt"]),
+        ("./*/?h*", "new/", ["new/.hidden"]),
+        ("*.env", "new/", ["new/.env"]),
+        ("*", "new", ["new/.env", "new/.hidden", "new/a.txt", "new/inner/c.txt"]),
     ],
 )
 def test_files_are_copied_as_docker_does(
@@ -75,7 +77,7 @@ def test_files_are_copied_as_docker_does(
     work = tmp_path / "work"
     (uploaded / "folder/inner").mkdir(parents=True)
     work.mkdir()
-    for name in ("a.txt", "folder/.hidden", "folder/inner/c.txt"):
+    for name in (".env", "a.txt", "folder/.hidden", "folder/inner/c.txt"):
         (uploaded / name).touch()
     owner = subprocess.check_output(["id", "-un"], text=True).strip()
     recipe = make({"type": "COPY", "args": [source, target, owner], "filesHash": HASH})

@@ -77,7 +77,9 @@ async def test_build_trusts_what_the_gateway_trusts(
     certificates.make(tmp_path, "control")  # only its owner can enter this directory
     files = certificates.files(tmp_path, "control")
     monkeypatch.setattr(tls, "_identity", tls.Identity(tls.PeerRole.CONTROL, files))
-    trust = {"tls_ca": files.authorities} if has_file else {"fingerprint": tls.fingerprint()}
+    monkeypatch.chdir(tmp_path)  # the worker has another working directory
+    relative = os.path.relpath(files.authorities)  # noqa: ASYNC240
+    trust = {"tls_ca": relative} if has_file else {"fingerprint": tls.fingerprint()}
     async with serving(add_functions, {}) as server:
         first, _ = await run("certificate", ClientConfig((str(server.address),), **trust))
     assert first.line == str(os.stat(files.authorities).st_size)
