@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -129,13 +130,17 @@ def episodes(
         if json_file is not None:
             write_json(json_file, machine, [windows.outcome()], **windows.details())
 
-    with connect(client_config(settings)) as target:
+    with connect(client_config(settings)) as target, ExitStack() as cleanup:
         if reason := target.why_no_code():
             raise CliError(reason)
         daemons = list_daemons(target.client)
         task = run(make_task(target.async_prism, target.labels, image))
+        # The callbacks run in reverse order, and each also runs if an earlier one has failed.
+        cleanup.callback(target.prism.snapshots.delete, task)
         load = Episodes(target.async_prism, task, {**options, "labels": target.labels}, hang_after)
         windows = Windows(load, daemons)
+        cleanup.callback(lambda: windows.total.wrong or run(_remove_histories(target)))
+        cleanup.callback(target.remove_run)
         try:
             if windows.unmeasured:
                 show(
@@ -145,20 +150,12 @@ def episodes(
             work = load.run(scripts, concurrency, seconds or math.inf)
             run(windows.watch(work, window or _WINDOW_DEFAULT_S, show))
         finally:
-            try:
-                write_results(settings, machine, [windows.outcome()], **windows.details())
-            finally:
-                target.remove_run()
-                target.prism.snapshots.delete(task)
-                if not windows.total.wrong:
-                    run(_remove_histories(target))
+            write_results(settings, machine, [windows.outcome()], **windows.details())
     if windows.total.wrong or windows.total.errors:
         raise typer.Exit(1)
 
 
 async def _remove_histories(target: "Target") -> None:
-    from contextlib import suppress
-
     from prism_cli.bench.load import run_concurrently
     from prism_client import HistoryInfo, IncompleteListError, NotFoundError, WrongStateError
 

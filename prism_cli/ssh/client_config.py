@@ -1,8 +1,10 @@
 """The configuration that makes `ssh NAME.prism` run prismctl."""
 
 import contextlib
+import glob
 import os
 import pwd
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -83,7 +85,7 @@ def include(config: Path) -> bool:
     """
     path = user_config()
     text = _read(path)
-    line = f"Include {_quote(config)}"
+    line = _include_line(config)
     if line in text.splitlines():
         return False
     with errors_of(path.parent):
@@ -100,12 +102,14 @@ def exclude(config: Path) -> bool:
         Whether there was such a line.
     """
     path = user_config()
-    text = _read(path)
-    line = f"Include {_quote(config)}"
-    remaining = text.replace(f"{_COMMENT}\n{line}\n\n", "").replace(f"{_COMMENT}\n{line}\n", "")
-    remaining = "".join(
-        each for each in remaining.splitlines(keepends=True) if each.strip() != line
-    )
+    remaining = text = _read(path)
+    # Version 0.1.0 wrote the second form.
+    for line in (_include_line(config), f"Include {_quote(config)}"):
+        for block in (f"{_COMMENT}\n{line}\n\n", f"{_COMMENT}\n{line}\n"):
+            remaining = remaining.replace(block, "")
+        remaining = "".join(
+            each for each in remaining.splitlines(keepends=True) if each.strip() != line
+        )
     if remaining == text:
         return False
     if remaining or path.is_symlink():
@@ -136,10 +140,17 @@ def _program() -> list[str]:
     return [sys.executable, "-P", "-m", "prism_cli"]
 
 
+def _include_line(config: Path) -> str:
+    """Return the line that includes a file. ssh reads its path as a pattern of file names."""
+    # Only OpenSSH 9.9 and later expand % here, so no escape works in all versions, but "?" does.
+    pattern = re.sub(r"[%\\]", "?", glob.escape(str(config)))
+    return f"Include {_quote(Path(pattern))}"
+
+
 def _quote(path: Path) -> str:
     """Return a path for the configuration of ssh, in which % begins a token."""
-    if '"' in str(path) or not str(path).isprintable():
-        raise CliError(f"{path!r}: ssh cannot use a path with quotes or control characters")
+    if '"' in str(path) or "${" in str(path) or not str(path).isprintable():
+        raise CliError(f"{path!r}: ssh cannot use a path with quotes, ${{ or control characters")
     return '"{}"'.format(str(path).replace("%", "%%"))
 
 

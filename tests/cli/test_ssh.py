@@ -91,6 +91,17 @@ def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home
     assert b"has no such line" in inline("ssh", "setup", "--remove").stdout
 
 
+@needs.programs("ssh")
+@pytest.mark.parametrize("name", ["100%h", "[a] *", "a\\b"])
+def test_ssh_finds_the_configuration_in_a_directory_with_special_characters(
+    name: str, inline: Run, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(home / name))
+    inline("ssh", "setup")
+    assert "proxycommand" in settings_for(home, "web.prism")
+    assert b"removed the line" in inline("ssh", "setup", "--remove").stdout
+
+
 def test_setup_keeps_its_private_host_key_and_can_be_undone_without_a_trace(
     inline: Run, home: Path
 ) -> None:
