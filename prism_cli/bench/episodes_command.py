@@ -139,7 +139,7 @@ def episodes(
         cleanup.callback(target.prism.snapshots.delete, task)
         load = Episodes(target.async_prism, task, {**options, "labels": target.labels}, hang_after)
         windows = Windows(load, daemons)
-        cleanup.callback(lambda: windows.total.wrong or run(_remove_histories(target)))
+        cleanup.callback(lambda: None if windows.total.wrong else run(_remove_histories(target)))
         cleanup.callback(target.remove_run)
         try:
             if windows.unmeasured:

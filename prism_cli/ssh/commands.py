@@ -35,6 +35,7 @@ def setup(
 
     from prism_cli.ssh import client_config
     from prism_cli.ssh.hosts import ssh_directory
+    from prism_client.config import load_config
 
     path = client_config.user_config()
     if remove:
@@ -44,7 +45,8 @@ def setup(
         _write(settings, {"file": str(path), "changed": is_removed}, [message])
         return
     options = {
-        "--api": settings.api,
+        # ssh runs prismctl in any directory, so the path of a socket must be absolute.
+        "--api": settings.api and ",".join(load_config(settings.api).addresses),
         "--project": settings.project,
         "--region": settings.region,
         "--request-timeout": None

@@ -92,6 +92,15 @@ def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home
 
 
 @needs.programs("ssh")
+def test_ssh_finds_a_relative_socket_from_any_directory(
+    inline: Run, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(home)
+    inline("--api", "unix:api.sock", "ssh", "setup")
+    assert f"--api=unix:{home}/api.sock " in settings_for(home, "web.prism")["proxycommand"]
+
+
+@needs.programs("ssh")
 @pytest.mark.parametrize("name", ["100%h", "[a] *", "a\\b"])
 def test_ssh_finds_the_configuration_in_a_directory_with_special_characters(
     name: str, inline: Run, home: Path, monkeypatch: pytest.MonkeyPatch

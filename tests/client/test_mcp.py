@@ -140,6 +140,17 @@ async def test_a_plain_search_has_no_option_that_busybox_lacks(
     assert "--include=*.py" in filtered.argv
 
 
+async def test_a_search_that_cannot_start_says_why(fake: FakePrism, tools: Tools) -> None:
+    report = b"prism: working directory /gone: No such file or directory\n"
+    fake.Exec = lambda *_: [
+        pb.ExecResponse(started={"exec_id": "ex-1"}),
+        pb.ExecResponse(output={"data": report, "sequence": len(report)}),
+        pb.ExecResponse(exit={"exit_code": 127, "reason": "NOT_FOUND"}),
+    ]
+    with pytest.raises(ToolError, match="working directory /gone"):
+        await tools.search_files("box", "a")
+
+
 async def test_a_killed_search_is_incomplete(fake: FakePrism, tools: Tools) -> None:
     fake.Exec = lambda *_: [
         pb.ExecResponse(started={"exec_id": "ex-1"}),

@@ -373,7 +373,9 @@ class Tools:
             text = page.beginning.decode(errors="replace")
             return f"{text}\n[The search is incomplete. Use fewer files, or a longer pattern.]"
         if page.reason == "NOT_FOUND":
-            raise ToolError("the image has no grep; install it, or use another image")
+            # The output tells a missing program from a missing working directory.
+            why = page.beginning.decode(errors="replace").strip()
+            raise ToolError(f"{why}; if the image has no grep, install it, or use another image")
         if page.exit_code not in _GREP_STATUSES:
             return f"{describe(page, process.id)}\n[The search is incomplete.]"
         return page.beginning.decode(errors="replace") or "No line matches."

@@ -84,8 +84,8 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         await _wait_for_port(connection, sandbox_id, ending)
     finally:
         ending.cancel()
-        await asyncio.gather(ending, return_exceptions=True)
         stream.close()
+        await asyncio.gather(ending, return_exceptions=True)
 
 
 async def _wait_for_end(stream: ExecStream) -> pb.ExecExit:
