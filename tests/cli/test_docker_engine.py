@@ -274,7 +274,9 @@ async def test_a_change_in_a_bind_mount_is_not_lost(tmp_path: Path, event: str) 
     with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)):
         await bind.push()
     remote.size_bytes = 6
-    with patch("prism_client.aio.binds.download", lambda *_, **__: _stream(Mock(data=b"result"))):
+    with patch(
+        "prism_client.aio.operations.files.download", lambda *_, **__: _stream(Mock(data=b"result"))
+    ):
         if event == "a full disk":
             full = OSError(errno.ENOSPC, "full")
             with patch("shutil.copyfileobj", side_effect=full), pytest.raises(PrismError):
@@ -319,7 +321,7 @@ async def test_two_containers_that_end_at_once_keep_both_versions_of_a_file(tmp_
         put(*arguments)
 
     with (
-        patch("prism_client.aio.binds.download", side_effect=contents),
+        patch("prism_client.aio.operations.files.download", side_effect=contents),
         patch.object(LocalTree, "put", put_together),
     ):
         await asyncio.gather(*(each.pull(AsyncMock()) for each in binds))
@@ -494,7 +496,7 @@ async def test_a_mount_at_a_link_of_the_image_is_filled_where_the_link_leads(
     mounts = {"Binds": [f"{tmp_path}:/var/run"], "Tmpfs": {"/var/lock": ""}}
     settings = (await _create(engine, HostConfig=mounts)).settings
 
-    async def answer(_method: Any, request: Any) -> pb.FileInfo:
+    async def answer(_method: Any, request: Any, _timeout_s: object = None) -> pb.FileInfo:
         if request.path.startswith("/var/"):
             target = request.path.replace("/var", "/real")
             return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_SYMLINK, link_target=target)
@@ -519,7 +521,7 @@ async def test_an_export_leaves_out_a_mount_below_a_link_of_the_image(
     container = await _create(engine, HostConfig=mounts)
     links = {"/var/run": "../run", "/loop": "/loop"}
 
-    async def answer(_method: Any, request: Any) -> pb.FileInfo:
+    async def answer(_method: Any, request: Any, _timeout_s: object = None) -> pb.FileInfo:
         if target := links.get(request.path):
             return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_SYMLINK, link_target=target)
         return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_DIRECTORY)

@@ -32,8 +32,9 @@ from prism_client.aio.images import (
 )
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
@@ -457,7 +458,7 @@ class _Build:
 
     async def _digest_of(self, sandbox: AsyncSandbox) -> str:
         """Return the digest of the image from which a sandbox has started."""
-        found = await sandboxes.get(reference_of(sandbox))
+        found = await sandboxes.get(SandboxRef(self._connection, sandbox.id))
         timeout_s = start_timeout_s(self._sandbox_options)
         return (await wait_until(self._connection, found, READY, timeout_s=timeout_s)).image_digest
 

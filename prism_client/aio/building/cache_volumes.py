@@ -12,8 +12,9 @@ from typing import Final
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_contract.errors import PrismError
 from prism_contract.image_names import BUILD_CACHE_VOLUME, is_cache_volume
@@ -74,7 +75,7 @@ class CacheVolumes:
         if not wanted or not self._can_mount:
             return {}
         try:
-            sandbox = await sandboxes.get(reference_of(files.sandbox))
+            sandbox = await sandboxes.get(SandboxRef(self._connection, files.sandbox.id))
             # A volume can be at only one path. Of the caches with the same id, the last gets it.
             paths = {
                 _name(sandbox.node_id, cache_id(options, path)): path
