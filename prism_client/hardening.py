@@ -11,8 +11,8 @@ from prism_contract.limits import MEMORY_BYTES_MAX
 from prism_contract.names import shorten
 from prism_contract.numerals import parse_integer
 
-#: At most 18 digits fit into the fields of the API.
-_ULIMIT: Final = re.compile(r"([a-z]+)=(-1|[0-9]{1,18})(?::(-1|[0-9]{1,18}))?")
+#: The fields of the API have at most 19 digits.
+_ULIMIT: Final = re.compile(r"([a-z]+)=(-1|[0-9]{1,19})(?::(-1|[0-9]{1,19}))?")
 #: As for `mount`, all units are powers of 1024.
 _SIZE: Final = re.compile(r"size=([0-9]{1,18}(?=$)|[0-9]{1,9})(?:([kmg])(?:i?b|i)?)?", re.I | re.A)
 _MODE: Final = re.compile("mode=([0-7]{1,5})")

@@ -16,7 +16,8 @@ from prism_contract.specs import PUBLIC_PORT_LABEL
 #: Length of one part of a host name.
 _LABEL_MAX: Final = 63
 #: With this label, a request to a port or an SSH connection wakes a paused or stopped sandbox.
-WAKE: Final = {"prism/wake": "true"}
+WAKE_LABEL: Final = "prism/wake"
+WAKE: Final = {WAKE_LABEL: "true"}
 
 
 def make_url(gateway: str, sandbox: pb.Sandbox, port: int, ticket: str = "") -> str:

@@ -75,8 +75,8 @@ def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:
     """
     return pb.Network(
         mode=pb.NETWORK_MODE_EGRESS,
-        allow=[_parse_rule(text) for text in allow],
-        allow_dns=[_parse_name(text) for text in allow_dns],
+        allow=[parse_address_rule(text) for text in allow],
+        allow_dns=[parse_name_rule(text) for text in allow_dns],
     )
 
 
@@ -91,7 +91,8 @@ def split_rules(rules: Sequence[str]) -> tuple[list[str], list[str]]:
     return addresses, [each for each in rules if not _ADDRESS.match(each)]
 
 
-def _parse_rule(text: str) -> pb.EgressRule:
+def parse_address_rule(text: str) -> pb.EgressRule:
+    """Parse one rule of `allow`; see `parse_network`."""
     example = "203.0.113.0/24:443, 10.1.2.3:53/udp or [2001:db8::/32]:443"
     target, ports, protocol = _parse_parts(_add_brackets(text), "allow", example)
     cidr = _check("allow", lambda: str(egress.parse_cidr(target, "allow")))
@@ -103,7 +104,8 @@ def _add_brackets(text: str) -> str:
     return f"[{match['address']}]{match['rest']}" if match else text
 
 
-def _parse_name(text: str) -> pb.EgressName:
+def parse_name_rule(text: str) -> pb.EgressName:
+    """Parse one rule of `allow_dns`; see `parse_network`."""
     target, ports, protocol = _parse_parts(text, "allow_dns", "example.org, *.example.org:443")
     name = _check("allow_dns", lambda: egress.parse_name(target, "allow_dns"))
     return pb.EgressName(name=name, ports=ports, protocol=protocol)
@@ -201,21 +203,6 @@ def describe_secret(use: pb.SecretUse) -> str:
     return use.name if use.env == use.name else f"{use.name}={use.env}"
 
 
-def parse_volume(text: str) -> pb.VolumeMount:
-    """Parse a volume in the form NAME:PATH[:ro].
-
-    Raises:
-        InvalidArgumentError: The text has another form.
-    """
-    name, separator, path = text.partition(":")
-    if not separator or not name:
-        raise InvalidArgumentError(
-            f"{shorten(text)} is not a volume; write NAME:PATH, such as data:/data",
-            field="volumes",
-        )
-    return _make_mount(name, path)
-
-
 def parse_volumes(volumes: Mapping[str, str]) -> list[pb.VolumeMount]:
     """Return volumes from their names and paths; `:ro` after a path makes a volume read-only.
 
@@ -271,7 +258,7 @@ def _split_modes(text: str, known: Sequence[str], what: str, field: str) -> tupl
 
 
 def describe_mount(mount: pb.VolumeMount | pb.Mount) -> str:
-    """Return the text of a volume or a mount, as `parse_volume` and `parse_mount` read it."""
+    """Return the text of a volume or a mount, as the flags `--volume` and `--mount` take it."""
     if isinstance(mount, pb.Mount) and mount.image:
         return f"{mount.image}:{mount.path}" + (mount.subpath and f":subpath={mount.subpath}")
     if isinstance(mount, pb.Mount):

@@ -1,6 +1,5 @@
 """The settings of an agent, and the parsers with which `main.py` reads them from flags."""
 
-import re
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
@@ -10,12 +9,11 @@ from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.object_store.bucket import Location
 from prism_agent.linux.capacity import CapacityFlags
 from prism_agent.runtime.base import VmSettings
-from prism_contract import limits
+from prism_contract import limits, quantities
 from prism_contract.addresses import Address, parse_address
 from prism_contract.egress import Network
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_labels
-from prism_contract.numerals import parse_decimal, parse_integer
 from prism_contract.rpc.tls import CertificateFiles
 from prism_daemon_base.audit import AuditLog
 
@@ -74,20 +72,20 @@ class Settings:
     audit: AuditLog | None = None
 
 
-_UNITS: Final = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40,
-                 "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}  # fmt: skip
 #: The port of a DNS server whose address has none (RFC 1035, 4.2).
 _DNS_PORT: Final = 53
 
 
 def parse_size(text: str, flag: str, minimum: int, maximum: int = limits.AMOUNT_MAX) -> int:
-    """Return the number of bytes that a text such as 512Mi, 4G or 1048576 stands for.
+    """Return the number of bytes that a text such as 512Mi, 1.5Gi or 1048576 stands for.
 
     Raises:
         InvalidArgumentError: The text is not a size, or the size is out of range.
     """
-    match = re.fullmatch(r"([0-9]{1,15})([KMGT]i|[kMGT]?)", text)
-    size = parse_integer(match[1]) * _UNITS[match[2]] if match else 0
+    try:
+        size = quantities.parse_bytes(text)
+    except InvalidArgumentError:
+        size = 0
     if size < minimum or size > maximum:
         raise InvalidArgumentError(
             f"{flag}: {shorten(text)} is not a valid size: "
@@ -103,15 +101,10 @@ def parse_cpu(text: str, flag: str) -> int:
     Raises:
         InvalidArgumentError: The text is not a number of cores, or the number is out of range.
     """
-    match = re.fullmatch(r"([0-9]{1,7})m|([0-9]{1,4}(?:\.[0-9]{1,3})?)", text)
-    millicores = 0
-    if match:
-        millicores = parse_integer(match[1]) if match[1] else round(parse_decimal(match[2]) * 1000)
-    if not 1 <= millicores <= limits.CPU_MILLICORES_MAX:
-        raise InvalidArgumentError(
-            f"{flag}: {shorten(text)} is not a valid number of CPU cores: use 1m to 256", field=flag
-        )
-    return millicores
+    try:
+        return quantities.parse_cpu(text)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"{flag}: {error.message}", field=flag) from None
 
 
 def parse_labels(texts: tuple[str, ...], flag: str) -> dict[str, str]:

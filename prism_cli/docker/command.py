@@ -22,8 +22,8 @@ from prism_cli.systems import require_unix
 )
 @takes_options(
     flags.parameters(
-        *("cpu", "memory", "disk", "processes", "label", "runtime", "allow", "allow_dns"),
-        *("downloads", "secret", "device", "node_selector", "priority", "history"),
+        *("cpu", "memory", "disk", "processes", "labels", "runtime", "allow", "allow_dns"),
+        *("downloads", "secrets", "devices", "node_selector", "priority", "history"),
         *("on_node_loss", "repeat_with_network", "model"),
     )
 )
@@ -60,4 +60,4 @@ def docker(
 
     from prism_cli.docker.server import run_engine
 
-    raise typer.Exit(asyncio.run(run_engine(settings, given, socket, argv)))
+    raise typer.Exit(asyncio.run(run_engine(settings, flags.read_flags(given), socket, argv)))

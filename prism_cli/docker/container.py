@@ -1,47 +1,33 @@
 """The lifecycle of a container, from `create` to `rm`, as Docker's clients see it."""
 
 import asyncio
-import errno
-import io
-import math
 import socket
 import time
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
-from pathlib import PurePath
-from typing import IO, Any, Final, TypeVar
+from dataclasses import replace
+from typing import IO, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker import start_errors
-from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.box import Box
-from prism_cli.docker.events import Events, Signal
-from prism_cli.docker.hardening import relax_fixed_ulimits
 from prism_cli.docker.health import Health
 from prism_cli.docker.http import DockerError, refuse, status_of
-from prism_cli.docker.networks import Network, Networks
-from prism_cli.docker.output import STDERR, Output
-from prism_cli.docker.settings import ContainerSettings, PublishedPort
-from prism_cli.docker.values import SIGKILL, new_id
-from prism_client.aio.connection import Connection
+from prism_cli.docker.networks import Network
+from prism_cli.docker.output import STDERR
+from prism_cli.docker.ports import forward, listen
+from prism_cli.docker.provisioning import Provisioner
+from prism_cli.docker.settings import ContainerSettings
+from prism_cli.docker.signals import SignalSender
+from prism_cli.docker.state import EXIT_NOT_STARTED, ContainerState, Context
+from prism_cli.docker.values import SIGKILL
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
-from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
-from prism_contract.errors import InvalidArgumentError, PrismError, SandboxRestoredError
+from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_contract.keep_alive import only_keeps_alive
-from prism_contract.limits import MIB
 
-_Result = TypeVar("_Result")
-
-#: The exit status if the cluster ended a container before its program exited. Docker uses the same
-#: status when its daemon loses a container.
-EXIT_LOST: Final = 255
-#: The exit status of a container whose last start has failed.
-_EXIT_NOT_STARTED: Final = 128
 #: The delay before the first restart, as in Docker.
 _RESTART_MIN_S: Final = 0.1
 #: The delay grows up to this while a container keeps exiting.
@@ -50,42 +36,8 @@ _RESTART_MAX_S: Final = 60.0
 _RESTART_RESET_S: Final = 10.0
 #: SIGKILL is sent again after this time, because a recovery may have started the command again.
 _KILL_AGAIN_S: Final = 1.0
-#: The pause before another attempt to deliver a signal to a command that does not run now.
-_SIGNAL_AGAIN_S: Final = 0.1
-#: The attempts end after this time. A command starts again within seconds after its recovery.
-_SIGNAL_TIMEOUT_S: Final = 30.0
-#: The errors of a signal for a command that does not run. The command's stream says why.
-_NOTHING_TO_KILL: Final = frozenset(
-    {"EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "SANDBOX_RESTORED"}
-)
 #: The message for a container whose command runs a second time after a recovery.
 _MOVED: Final = "Prism has moved the container to another node, and has started its command again"
-#: Maximum number of execs per container that can still be inspected.
-_EXECS_MAX: Final = 1000
-#: Maximum total size of the archives that are buffered in memory until a container has a sandbox.
-_POSTPONED_BYTES_MAX: Final = 16 * MIB
-
-
-@dataclass(frozen=True, slots=True)
-class Context:
-    """The state and callbacks that all containers of an engine share.
-
-    Attributes:
-        template: The request for a sandbox without the settings of a container.
-        containers: All containers, by their ids.
-        spawn: Runs a coroutine as a task, which is cancelled when the engine closes.
-        warn: Shows a warning to the user.
-        forget: Deletes a removed container from the engine's tables.
-    """
-
-    connection: Connection
-    template: pb.CreateSandboxRequest
-    events: Events
-    networks: Networks
-    containers: Mapping[str, "Container"]
-    spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
-    warn: Callable[..., None]
-    forget: Callable[["Container"], None]
 
 
 def window(size: list[Any]) -> pb.WindowSize:
@@ -96,7 +48,7 @@ def window(size: list[Any]) -> pb.WindowSize:
     return pb.WindowSize(rows=rows, columns=columns)
 
 
-class Container:
+class Container(ContainerState):
     """A container. Its command is an exec in a sandbox, which is stopped when the command ends.
 
     Args:
@@ -104,120 +56,27 @@ class Container:
         name: The container's name. If empty, a name is generated.
         settings: The settings that the client has requested.
         image: The reference, the id and the size of the container's image.
-
-    Attributes:
-        status: Docker's status: created, running, paused, restarting, exited, or removed.
-        runs: The number of runs that have ended.
-        networks: The container's aliases on each of its networks.
-        volumes: The anonymous volumes, by mount path.
-        box: The sandbox, or None until it is needed.
-        stream: The exec stream of the running command, or None.
-        ports: The published ports. Empty unless the container is running.
-        changed: Notified at each change of `status`.
     """
 
     def __init__(
         self, context: Context, name: str, settings: ContainerSettings, image: tuple[str, str, int]
     ) -> None:
-        self.id = new_id()
-        self.name = name or f"prism_{self.id[:12]}"
-        self.settings = settings
-        self._context = context
+        super().__init__(context, name, settings, image)
         self._terminal = window(settings.terminal_size) if settings.config.get("Tty") else None
-        self._reference, self.image_id, self.image_bytes = image
-        self.status = "created"
-        self.exit_code = self.runs = self.restarts = 0
-        self.error = ""
-        self.is_out_of_memory = False
-        self.create_ns = time.time_ns()
-        self.start_ns = 0
-        self.end_ns = 0
-        self.networks: dict[Network, list[str]] = {}
-        self.volumes: dict[str, AnonymousVolume] = {}
-        self.box: Box | None = None
-        self.stream: ExecStream | None = None
-        self.ports: list[PublishedPort] = []
-        self.health: Health | None = None
-        self.execs: deque[str] = deque(maxlen=_EXECS_MAX)
-        self.output = Output()
-        self.changed = Signal()
+        self._provisioner = Provisioner(self)
+        self._signals = SignalSender(self)
         #: Held while the sandbox is created, started, stopped or deleted.
         self._lock = asyncio.Lock()
-        #: Whether a client has stopped the container. The restart policy then does not apply.
-        self._is_stopped = False
-        #: The last signal with which a client has tried to stop this run, or 0.
-        self._stop_signal = 0
-        #: Whether a restart or a removal by a client is in progress.
-        self._is_restarting = self._is_removing = False
+        #: Whether a restart by a client is in progress.
+        self._is_restarting = False
         #: Number of copies and commits in progress. The sandbox keeps running until they end.
         self._copies = 0
-        #: The timeout of a pending wait for the sandbox. `remove` expires it to cancel the wait.
-        self._wait_timeout: asyncio.Timeout | None = None
         self._restart_delay_s = 0.0
-        #: The message for the next exec, if a recovery has ended or restarted the command.
-        self._unreported_loss: str | None = None
-        #: Archives to write once the sandbox exists, each with the owner for its files.
-        self._postponed: deque[tuple[bytes, str]] = deque()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether Docker counts the container as running, which includes paused and restarting."""
-        return self.status in ("running", "paused", "restarting")
 
     @property
     def is_starting(self) -> bool:
         """Whether the container waits for its sandbox, which takes long in a full cluster."""
-        return self._wait_timeout is not None
-
-    @property
-    def start_error(self) -> str | None:
-        """The error of the last start, or None if that start did not fail."""
-        return self.error if self.exit_code == _EXIT_NOT_STARTED else None
-
-    def emit_event(self, action: str, **attributes: str) -> None:
-        """Record an event."""
-        config = self.settings.config
-        common = {**config["Labels"], "image": config["Image"], "name": self.name}
-        self._context.events.add("container", action, self.id, common | attributes)
-
-    def _emit_network_events(self, action: str) -> None:
-        for each in self.networks:
-            attributes = {"name": each.name, "type": each.driver, "container": self.id}
-            self._context.events.add("network", action, each.id, attributes)
-
-    def _set_status(self, status: str, action: str, **attributes: str) -> None:
-        self.status = status
-        self.emit_event(action, **attributes)
-        self.changed.notify()
-
-    async def wait_for(self, is_done: Callable[[], bool]) -> None:
-        """Return when a condition about the status holds, or the container is removed."""
-        while not is_done() and self.status != "removed":
-            await self.changed.wait()
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the cluster has ended the last run of the container."""
-        return self.exit_code == EXIT_LOST and bool(self.error)
-
-    def running_box(self) -> Box:
-        """Return the sandbox. Raise DockerError if the container is not running or is paused."""
-        if self.status == "paused":
-            raise DockerError(409, f"container {self.id} is paused, unpause the container first")
-        if self.status != "running" or self.box is None:
-            loss = self._unreported_loss or (self.error if self.is_lost else "")
-            why = f": {loss}" if loss else ""
-            raise DockerError(409, f"container {self.id} is not running{why}")
-        return self.box
-
-    def raise_unreported_loss(self) -> None:
-        """Raise SandboxRestoredError once after a recovery has ended or restarted the command.
-
-        The node reports a loss only once, and usually to the stream of the container's command.
-        """
-        if (loss := self._unreported_loss) is not None:
-            self._unreported_loss = None
-            raise SandboxRestoredError(loss)
+        return self._provisioner.is_waiting
 
     # ── The sandbox ──────────────────────────────────────────────────────────────────────────────
 
@@ -226,54 +85,8 @@ class Container:
         if self.box is not None or self.is_starting:
             why = "a sandbox keeps the network that it had at its first start"
             raise refuse("connecting a container that has started", why)
-        self._context.networks.combine([*self.networks, network])
+        self.context.networks.combine([*self.networks, network])
         self.networks[network] = aliases
-
-    def _request(self) -> pb.CreateSandboxRequest:
-        request = pb.CreateSandboxRequest()
-        request.CopyFrom(self._context.template)
-        # As in Docker, the host name is the beginning of the id.
-        request.name = self.id[:12]
-        spec = request.spec
-        spec.image = self._reference
-        spec.env["HOSTNAME"] = self.settings.config["Hostname"] or request.name
-        spec.MergeFrom(self.settings.spec)
-        relax_fixed_ulimits(spec, self.name)
-        for mount in spec.mounts:
-            mount.no_copy |= mount.path in self.volumes and self.volumes[mount.path].has_files
-        if all(each.is_internal for each in self.networks):
-            spec.ClearField("network")
-        names = [self.name, *(alias for each in self.networks.values() for alias in each)]
-        hostnames: dict[str, None] = {}
-        for name in (*names, self.settings.config["Hostname"], request.name):
-            # Skip names that are not valid host names, since DNS cannot resolve them.
-            with suppress(InvalidArgumentError):
-                hostnames[parse_hostname(name, "alias")] = None
-        for network in self.networks:
-            if network.private:
-                network.is_used = True
-                spec.network.private.name = network.private
-                spec.network.private.segments.append(network.id[:12])
-                spec.network.private.hostnames[:] = list(hostnames)[:HOSTNAMES_MAX]
-        if spec.network.private.name and (rest := list(hostnames)[HOSTNAMES_MAX:]):
-            self._context.warn(f"{self.name} has too many names: Prism ignores {', '.join(rest)}")
-        return request
-
-    async def _get_box(self) -> Box:
-        if self.status == "removed":
-            raise DockerError(404, f"No such container: {self.id}")
-        if self.box is None:
-            creation = Box.create(
-                self._context.connection, self._request(), self.settings, self._fill_volumes
-            )
-            self.box = await self._unless_removed(creation)
-            for path, volume in self.volumes.items():
-                await volume.settle(self.id, self.box, path)
-        while self._postponed:
-            data, owner = self._postponed[0]
-            await self.box.write_archive(io.BytesIO(data), "/", owner)
-            self._postponed.popleft()
-        return self.box
 
     async def renew_lease(self, lease_s: float) -> None:
         """Extend the ttl of the sandbox, also while it is queued or receives its mounts."""
@@ -284,42 +97,11 @@ class Container:
             if self.box is not None:
                 await self.box.call("UpdateSandbox", request)
             elif self.is_starting:
-                await self._context.connection.call(lambda it: it.sandboxes.UpdateSandbox, request)
+                await self.context.connection.call(lambda it: it.sandboxes.UpdateSandbox, request)
 
     def postpone(self, archive: IO[bytes], owner: str) -> bool:
-        """Buffer an archive for `/` until the sandbox exists. Return False if it is not buffered.
-
-        Compose copies secrets and configs into a new container while the old one still writes to
-        their anonymous volumes. A sandbox that is created then would miss the later writes.
-        """
-        if self.box is not None or all(it.users <= {self.id} for it in self.volumes.values()):
-            return False
-        free_bytes = _POSTPONED_BYTES_MAX - sum(len(data) for data, _ in self._postponed)
-        data = archive.read(free_bytes + 1)
-        if fits := 0 < len(data) <= free_bytes:
-            self._postponed.append((data, owner))
-        return fits
-
-    async def _fill_volumes(self, box: Box) -> None:
-        for path, volume in self.volumes.items():
-            if volume.has_files and volume.users != {self.id}:
-                self._context.warn(
-                    f"Prism gives {self.name} its own copy of the anonymous volume at {path}; to "
-                    "share files, use a named volume"
-                )
-            await volume.copy_to(box, path)
-
-    async def _unless_removed(self, work: Coroutine[Any, Any, _Result]) -> _Result:
-        """Return the result of work that may wait long for capacity. A removal cancels it."""
-        try:
-            async with asyncio.timeout(0 if self._is_removing else None) as self._wait_timeout:
-                return await work
-        except TimeoutError:
-            raise DockerError(
-                409, "container is marked for removal and cannot be started"
-            ) from None
-        finally:
-            self._wait_timeout = None
+        """Buffer an archive for `/` until the sandbox exists; see `Provisioner.postpone`."""
+        return self._provisioner.postpone(archive, owner)
 
     @asynccontextmanager
     async def files(self, *, writes: bool = False) -> AsyncIterator[Box]:
@@ -333,11 +115,11 @@ class Container:
                 self.changed.notify()
             return
         async with self._lock:
-            box = await self._get_box()
+            box = await self._provisioner.get_box()
             wakes = writes and self.status in ("exited", "restarting")
             try:
                 if wakes:
-                    await self._unless_removed(box.wake())
+                    await self._provisioner.unless_removed(box.wake())
                 yield box
             finally:
                 if wakes:
@@ -352,15 +134,15 @@ class Container:
                 raise DockerError(409, "cannot start a paused container, try unpause instead")
             if self.status == "running":
                 raise DockerError(304, "container already started")
-            self._is_stopped = False
-            self._unreported_loss = None  # this client expects a new run
+            self.is_stopped = False
+            self.unreported_loss = None  # this client expects a new run
             self.restarts = 0
             self._restart_delay_s = 0.0
             try:
                 await self._start()
             except (PrismError, OSError) as error:
                 self.error = start_errors.explain_error(error)
-                self.exit_code = _EXIT_NOT_STARTED
+                self.exit_code = EXIT_NOT_STARTED
                 self.output.end()
                 if self.settings.is_auto_removed:
                     await self._remove(must_succeed=False)
@@ -374,12 +156,12 @@ class Container:
         health = Health.of(config)
         try:
             for each in self.settings.ports:
-                listeners.append((_listen(each), each.port))
-            await self._collect_shared_files()
+                listeners.append((listen(each), each.port))
+            await self._provisioner.collect_shared_files()
             is_new = self.box is None
-            box = await self._get_box()
+            box = await self._provisioner.get_box()
             if not is_new:
-                await self._unless_removed(box.wake())
+                await self._provisioner.unless_removed(box.wake())
                 await box.push_mounts_before_command()
             is_detached = not self.output.has_readers
             start = pb.ExecStart(
@@ -404,38 +186,9 @@ class Container:
         self.error = ""
         self.is_out_of_memory = False
         self.health = health
-        self._emit_network_events("connect")
-        self._set_status("running", "start")
-        self._context.spawn(self._run(box, start, self.stream, listeners))
-
-    async def _collect_shared_files(self) -> None:
-        """Copy to this machine what the containers on the same networks have written to its mounts.
-
-        In a compose project, a service often reads what an earlier one has prepared. Containers
-        without a common network are left out: harnesses run hundreds of them with one cache.
-        """
-        sources = [PurePath(it.source) for it in self.settings.mounts if it.kind == "bind"]
-        networks = {each for each in self.networks if each.private}
-        for other in list(self._context.containers.values()) if sources and networks else ():
-            is_neighbour = other is not self and not networks.isdisjoint(other.networks)
-            if is_neighbour and any(map(other.may_write_to, sources)):
-                await self._unless_removed(other.pull_mounts())
-
-    def may_write_to(self, path: PurePath) -> bool:
-        """Return whether a writable bind mount contains a local path, or lies below it."""
-        return any(
-            path.is_relative_to(it.source) or PurePath(it.source).is_relative_to(path)
-            for it in self.settings.mounts
-            if it.kind == "bind" and not it.is_read_only
-        )
-
-    async def pull_mounts(self) -> None:
-        """Copy back the changes of a running container. Its next exec or its end reports errors."""
-        if self.box is not None and self.status in ("running", "paused"):
-            try:
-                self._context.warn(*await self.box.pull())
-            except SandboxRestoredError as loss:
-                self._unreported_loss = loss.message
+        self.emit_network_events("connect")
+        self.set_status("running", "start")
+        self.context.spawn(self._run(box, start, self.stream, listeners))
 
     async def _run(
         self,
@@ -446,8 +199,8 @@ class Container:
     ) -> None:
         """Supervise one run of the command, and handle its exit."""
         forwarder = PortForwarder(box.connection, box.sandbox)
-        forwarding = self._context.spawn(_forward(forwarder, listeners))
-        checking = self._context.spawn(self._check_health(box))
+        forwarding = self.context.spawn(forward(forwarder, listeners))
+        checking = self.context.spawn(self._check_health(box))
         try:
             while isinstance(received := await stream.receive(), pb.ExecOutput):
                 await self.output.add(received.stream, received.data)
@@ -458,8 +211,8 @@ class Container:
                 self.error = start_errors.explain_exit(start, received.reason, report)
         except PrismError as error:
             if error.reason == SandboxRestoredError.reason:
-                self._unreported_loss = f"Prism has ended the container: {error.message}"
-            await self._record_lost(error.message)
+                self.unreported_loss = f"Prism has ended the container: {error.message}"
+            await self.record_lost(error.message)
         finally:
             stream.close()
             checking.cancel()
@@ -467,14 +220,14 @@ class Container:
         await forwarding
         async with self._lock:
             for problem in await box.pull_mounts_at_exit():
-                await self._record_lost_files(problem)
-            if not self.settings.is_auto_removed and not self._is_removing:
+                await self.record_lost_files(problem)
+            if not self.settings.is_auto_removed and not self.is_removing:
                 await box.measure()
             will_restart = self._end_run()
-            await self.wait_for(lambda: not self._copies or self._is_removing)
+            await self.wait_for(lambda: not self._copies or self.is_removing)
             if self.settings.is_auto_removed and not self._is_restarting:
                 await self._remove(must_succeed=False)
-            elif not self._is_removing:
+            elif not self.is_removing:
                 await box.stop()
         if will_restart:
             await self._restart()
@@ -482,39 +235,18 @@ class Container:
     def _record_move(self) -> None:
         """Handle a second start of the command, after a recovery. The log keeps both outputs."""
         if not only_keeps_alive(self.settings.argv):
-            self._unreported_loss = _MOVED
-        self._context.spawn(self.output.add(STDERR, f"{_MOVED}\n".encode()))
-        self._context.spawn(self._repeat_stop_signal())
+            self.unreported_loss = _MOVED
+        self.context.spawn(self.output.add(STDERR, f"{_MOVED}\n".encode()))
+        self.context.spawn(self._signals.repeat_stop_signal())
         if self.health is not None:
             self.health.begin_start_period()
 
-    async def _repeat_stop_signal(self) -> None:
-        if self._stop_signal:
-            with suppress(PrismError):  # the command's stream reports a fault
-                await self._send_signal(self._stop_signal)
-
-    async def _record_lost(self, why: str) -> None:
-        """Record that the cluster ended the command, so that clients do not blame the program."""
-        self.exit_code = EXIT_LOST
-        self.error = f"Prism has ended the container: {why}"
-        self._context.warn(f"{self.name}: {self.error}")
-        await self.output.add(STDERR, f"{self.error}\n".encode())
-
-    async def _record_lost_files(self, problem: str) -> None:
-        """Record that output files are missing, so that the run does not look successful."""
-        self.exit_code = self.exit_code or EXIT_LOST
-        self.error = self.error or f"Prism: {problem}"
-        self._context.warn(problem)
-        await self.output.add(STDERR, f"Prism: {problem}\n".encode())
-
     def _end_run(self) -> bool:
         """Tell the clients that the command has ended. Return whether it must be restarted."""
-        policy, retries = self.settings.restart_policy
-        has_retries = self.exit_code != 0 and not 0 < retries <= self.restarts
-        is_wanted = has_retries if policy == "on-failure" else policy != "no"
-        will_restart = is_wanted and not self._is_stopped
+        is_wanted = self.settings.restart_policy.applies(self.exit_code, self.restarts)
+        will_restart = is_wanted and not self.is_stopped
         self.stream = None
-        self._stop_signal = 0
+        self._signals.stop_signal = 0
         self.ports = []
         self.end_ns = time.time_ns()
         self.runs += 1
@@ -522,8 +254,8 @@ class Container:
             self.health.status = "unhealthy"  # as in Docker
         if self.is_out_of_memory:
             self.emit_event("oom")
-        self._emit_network_events("disconnect")
-        self._set_status(
+        self.emit_network_events("disconnect")
+        self.set_status(
             "restarting" if will_restart else "exited",
             "die",
             exitCode=str(self.exit_code),
@@ -548,7 +280,7 @@ class Container:
                 self._stop_restarting()
 
     def _stop_restarting(self) -> None:
-        self._set_status("exited", "stop")
+        self.set_status("exited", "stop")
         self.output.end()
 
     async def _check_health(self, box: Box) -> None:
@@ -570,7 +302,7 @@ class Container:
             raise DockerError(
                 409, f"cannot kill container: {self.name}: container {self.id} is not running"
             )
-        self._is_stopped |= signal in (SIGKILL, self.settings.stop_signal)
+        self.is_stopped |= signal in (SIGKILL, self.settings.stop_signal)
         runs = self.runs
         if self.status == "paused":
             await self.set_paused(False)
@@ -581,55 +313,23 @@ class Container:
                     self._stop_restarting()
                     return
         if signal != SIGKILL and not may_defer:
-            await self._deliver_signal(signal, runs)
+            await self._signals.deliver(signal, runs)
             return
         while self.stream is not None and self.runs == runs:
-            if self._is_stopped:
-                self._stop_signal = signal
+            if self.is_stopped:
+                self._signals.stop_signal = signal
             if signal == SIGKILL:
                 self.output.disable_back_pressure()
-            await self._send_signal(signal)
+            await self._signals.send(signal)
             if signal != SIGKILL:
                 return
             with suppress(TimeoutError):
                 async with asyncio.timeout(_KILL_AGAIN_S):
                     await self.wait_for(lambda: self.runs > runs)
 
-    async def _deliver_signal(self, signal: int, runs: int) -> None:
-        """Send a signal until the command has got it, or has exited by itself.
-
-        After a recovery, the signal can reach the next node before the command does.
-        """
-        end_s = math.inf
-        while self.runs == runs:
-            refusal = await self._send_signal(signal)
-            if refusal is None or refusal.reason == "EXEC_ENDED":
-                if self._is_stopped and self.runs == runs:
-                    self._stop_signal = signal
-                return
-            end_s = min(end_s, time.monotonic() + _SIGNAL_TIMEOUT_S)
-            if time.monotonic() >= end_s:
-                raise DockerError(500, f"{self.name} did not get the signal: {refusal.message}")
-            await asyncio.sleep(_SIGNAL_AGAIN_S)
-        raise DockerError(409, f"{self.name} did not get the signal: it is not running any more")
-
-    async def _send_signal(self, signal: int) -> PrismError | None:
-        """Send a signal once. Return the error if the command does not run now."""
-        if self.box is None or self.stream is None:
-            return None
-        request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
-        request.first_process_only = signal != SIGKILL
-        try:
-            await self.box.call("KillExec", request)
-        except PrismError as error:
-            if error.reason not in _NOTHING_TO_KILL:
-                raise
-            return error
-        return None
-
     async def stop(self, timeout_s: float, signal: int) -> None:
         """Send a signal, and SIGKILL after `timeout_s`. A negative timeout waits forever."""
-        self._is_stopped = True
+        self.is_stopped = True
         await self.kill(signal, may_defer=True)
         try:
             async with asyncio.timeout(timeout_s if timeout_s >= 0 else None):
@@ -659,10 +359,10 @@ class Container:
                 raise DockerError(409, f"Container {self.id} is already paused")
             if is_paused:
                 await self.running_box().handle.pause()
-                self._set_status("paused", "pause")
+                self.set_status("paused", "pause")
             elif self.box is not None:
                 await self.box.handle.resume()
-                self._set_status("running", "unpause")
+                self.set_status("running", "unpause")
 
     async def remove(self, *, force: bool) -> None:
         """Remove the container with its sandbox."""
@@ -672,9 +372,8 @@ class Container:
                 f'cannot remove container "/{self.name}": container is running: stop the container '
                 "before removing or force remove",
             )
-        self._is_removing = True
-        if self._wait_timeout is not None and not self._wait_timeout.expired():
-            self._wait_timeout.reschedule(0)
+        self.is_removing = True
+        self._provisioner.cancel_wait()
         self.changed.notify()
         try:
             while self.status != "removed":
@@ -685,41 +384,18 @@ class Container:
                     if not self.is_running:
                         await self._remove()
         finally:
-            self._is_removing = False
+            self.is_removing = False
 
     async def _remove(self, *, must_succeed: bool = True) -> None:
         if self.status == "removed":
             return
         try:
-            if self.box is not None:
-                if any(each.users != {self.id} for each in self.volumes.values()):
-                    await self.box.stop()  # so that nothing writes during the copy
-                for volume in self.volumes.values():
-                    await volume.save(self.id)
-                await self.box.delete()
+            await self._provisioner.delete_box()
         except PrismError as error:
             if must_succeed:
                 raise
             # With --rm nobody tries again, and a client waits for the removal.
-            self._context.warn(
-                f"the sandbox of {self.name} stays until its ttl has passed: {error}"
-            )
-        self._context.forget(self)
-        self._set_status("removed", "destroy")
+            self.context.warn(f"the sandbox of {self.name} stays until its ttl has passed: {error}")
+        self.context.forget(self)
+        self.set_status("removed", "destroy")
         self.output.end()
-
-
-def _listen(port: PublishedPort) -> socket.socket:
-    family = socket.AF_INET6 if ":" in port.host else socket.AF_INET
-    try:
-        return socket.create_server((port.host, port.host_port), family=family)
-    except OSError as error:
-        place = f"{port.host}:{port.host_port}"
-        why = "port is already allocated" if error.errno == errno.EADDRINUSE else error.strerror
-        raise DockerError(500, f"Bind for {place} failed: {why}") from None
-
-
-async def _forward(forwarder: PortForwarder, listeners: list[tuple[socket.socket, int]]) -> None:
-    # If the sandbox is gone, the stream of its command reports the error.
-    with suppress(PrismError):
-        await forwarder.serve(listeners)

@@ -13,11 +13,12 @@ from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.anonymous import AnonymousVolume
-from prism_cli.docker.container import Container, Context
+from prism_cli.docker.container import Container
 from prism_cli.docker.events import Events
 from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call, DockerError, refuse
 from prism_cli.docker.images import Images
 from prism_cli.docker.networks import Networks
+from prism_cli.docker.state import ContainerState, Context
 from prism_cli.docker.values import allows_platform, find_by_prefix, is_set, new_id
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
@@ -221,7 +222,7 @@ class Engine:
             container.volumes[path].users.add(container.id)
         self.containers[container.id] = self.names[container.name] = container
 
-    def _forget(self, container: Container) -> None:
+    def _forget(self, container: ContainerState) -> None:
         del self.containers[container.id], self.names[container.name]
         for key in container.execs:
             self.execs.pop(key, None)

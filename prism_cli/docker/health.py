@@ -12,39 +12,30 @@ from prism_cli.docker.box import Box
 from prism_cli.docker.values import Fields, format_time
 from prism_client.aio.connection import send_known_recoveries
 from prism_client.aio.options import to_duration
+from prism_client.containers.health import HealthCheck
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
 
-#: Docker's default for the time between two checks.
-_INTERVAL_NS: Final = 30 * 10**9
-#: Docker's default for the time after which a check counts as failed.
-_TIMEOUT_NS: Final = 30 * 10**9
-#: Docker's default for the time between two checks during the start period.
-_START_INTERVAL_NS: Final = 5 * 10**9
-#: Docker's default for the failures in a row that make a container unhealthy.
-_RETRIES: Final = 3
 #: `docker inspect` shows this many of the latest checks.
 _RESULTS_MAX: Final = 5
 #: Docker keeps this much of what a check prints.
 _OUTPUT_BYTES_MAX: Final = 4096
 #: The minimum interval, so that an image cannot overload the engine with health checks.
-_INTERVAL_NS_MIN: Final = 10**8
-_SHELL: Final = ("/bin/sh", "-c")
+_INTERVAL_S_MIN: Final = 0.1
 
 
 class Health:
     """The checks of one run of a container.
 
     Attributes:
+        settings: The check, and how often it runs.
         status: starting, healthy or unhealthy.
     """
 
-    def __init__(self, argv: list[str], check: Fields, config: Mapping[str, Any]) -> None:
-        self._interval_ns = check.get("Interval", 0) or _INTERVAL_NS
-        self._start_interval_ns = check.get("StartInterval", 0) or _START_INTERVAL_NS
-        self._start_period_ns = check.get("StartPeriod", 0)
-        self._retries = check.get("Retries", 0) or _RETRIES
-        timeout = to_duration((check.get("Timeout", 0) or _TIMEOUT_NS) / 1e9)
+    def __init__(self, check: HealthCheck, config: Mapping[str, Any]) -> None:
+        self.settings = check
+        argv = check.argv
+        timeout = to_duration(check.timeout_s)
         self._start = pb.ExecStart(
             argv=argv, cwd=config["WorkingDir"], user=config["User"], timeout=timeout, helper=True
         )
@@ -57,12 +48,12 @@ class Health:
     @classmethod
     def of(cls, config: Mapping[str, Any]) -> "Health | None":
         """Return the health of a container with this `Config`; None if it has no check."""
-        check = Fields(config.get("Healthcheck", {}))
-        kind, *argv = check.texts("Test") or ["NONE"]
-        if kind not in ("CMD", "CMD-SHELL") or not argv:
-            return None
-        shell = config.get("Shell", _SHELL) if kind == "CMD-SHELL" else ()
-        return cls([*shell, *argv], check, config)
+        # `Fields` checks the types, and ignores the case of the names.
+        given = Fields(config.get("Healthcheck", {}))
+        numbers = ("Interval", "Timeout", "StartPeriod", "StartInterval", "Retries")
+        typed = {"Test": given.texts("Test"), **{name: given.get(name, 0) for name in numbers}}
+        check = HealthCheck.of({**config, "Healthcheck": typed})
+        return None if check is None else cls(check, config)
 
     def describe(self) -> dict[str, Any]:
         """Return Docker's `Health`."""
@@ -70,7 +61,7 @@ class Health:
 
     def begin_start_period(self) -> None:
         """Give a command that has just started its whole start period and all retries."""
-        self._period_end_ns = time.monotonic_ns() + self._start_period_ns
+        self._period_end_ns = time.monotonic_ns() + round(self.settings.start_period_s * 1e9)
         self._failures = 0
 
     async def watch(self, box: Box, on_change: Callable[[str], None]) -> None:
@@ -81,8 +72,8 @@ class Health:
             return time.monotonic_ns() < self._period_end_ns
 
         while True:
-            wait_ns = self._start_interval_ns if is_starting() else self._interval_ns
-            await asyncio.sleep(max(min(wait_ns, self._interval_ns), _INTERVAL_NS_MIN) / 1e9)
+            delay_s = self.settings.delay_s(is_starting=is_starting())
+            await asyncio.sleep(max(delay_s, _INTERVAL_S_MIN))
             is_in_start_period = is_starting()
             status = self.status
             try:
@@ -97,7 +88,7 @@ class Health:
                 status = "healthy"
             elif not (is_in_start_period or is_starting()):
                 self._failures += 1
-                status = "unhealthy" if self._failures >= self._retries else status
+                status = "unhealthy" if self._failures >= self.settings.retries else status
             if status != self.status:
                 self.status = status
                 on_change(status)

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.container import EXIT_LOST
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
@@ -29,6 +28,7 @@ from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
     system,
     volumes,
 )
+from prism_cli.docker.state import EXIT_LOST
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
@@ -47,6 +47,11 @@ _VARIABLES: Final = {
 #: Variables that are removed, because they would send a client to another daemon, or make it expect
 #: TLS.
 _REMOVED_VARIABLES: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+#: The options that apply to builds too.
+_BUILD_OPTIONS: Final[tuple[str, ...]] = (
+    *("cpu", "memory", "disk", "node_selector", "runtime", "priority"),
+    *("allow", "allow_dns", "downloads"),
+)
 #: Limits the number of concurrent builds. It is high, so that the slow download or clone of one
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
@@ -61,28 +66,18 @@ _EXIT_SIGNAL: Final = 128
 
 
 async def run_engine(
-    settings: Settings, flags: dict[str, Any], path: Path | None, argv: list[str]
+    settings: Settings, options: dict[str, Any], path: Path | None, argv: list[str]
 ) -> int:
     """Serve until the program ends or, if there is none, until a signal. Return the exit status.
 
     Args:
         settings: The global options.
-        flags: Flags of `prismctl create` for all sandboxes.
+        options: The options of all sandboxes.
         path: The path of the socket. If None, the socket is created in a new directory.
         argv: The program.
     """
-    template = make_request(**flags)
-    spec = template.spec
-    build_options = {
-        "cpu": spec.limits.cpu_millicores / 1000,
-        "memory": spec.limits.memory_bytes,
-        "disk": spec.limits.disk_bytes,
-        "node_selector": dict(spec.node_selector),
-        **{
-            name: flags[name] for name in ("runtime", "priority", "allow", "allow_dns", "downloads")
-        },
-    }
-    build_options = {name: value for name, value in build_options.items() if value}
+    template = make_request(options)
+    build_options = {name: options[name] for name in _BUILD_OPTIONS if name in options}
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
     connection = Connection(settings.client_config())
     try:

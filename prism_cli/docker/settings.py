@@ -1,6 +1,5 @@
 """Parses a request to create a container. Each field is used, refused, or only a hint."""
 
-import hashlib
 import os
 import posixpath
 import re
@@ -11,15 +10,19 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.hardening import read_hardening, read_tmpfs, tmpfs_options
+from prism_cli.docker.hardening import read_tmpfs, tmpfs_options
 from prism_cli.docker.http import DockerError, refuse
 from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
+from prism_client.containers.commands import RESTART_POLICIES, RestartPolicy, merge_command
+from prism_client.containers.health import merge_checks
+from prism_client.containers.host_config import DEVICES_TEXT, HostConfig, has_device
+from prism_client.containers.volumes import volume_name
 from prism_client.file_mounts import find_hardening_conflict, find_volume_conflict
 from prism_client.local_tree import LocalTree
-from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
-from prism_client.quantities import parse_bytes
-from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
+from prism_client.options.apply import make_spec
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.quantities import parse_bytes
 from prism_formats.archive import links
 
 _NODE_NOT_SHARED: Final = "a sandbox shares nothing with its node"
@@ -51,8 +54,6 @@ _DEFAULTS: Final = (
     ("isolation", "default"),
     ("memoryswappiness", -1),
 )
-_RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
-_RESTART_POLICIES: Final = ("", "no", "always", "unless-stopped", "on-failure")
 _BIND_OPTIONS: Final = re.compile("ro|rw|z|Z|nocopy|r?private|consistent|cached|delegated")
 #: The period of a CPU quota if the request has none. It is the default of Linux.
 _CPU_PERIOD_US: Final = 100_000
@@ -103,39 +104,44 @@ class PublishedPort:
     host_port: int
 
 
-def volume_name(name: str) -> str:
-    """Return the cluster's name for a volume. Docker's names can also have capitals, _ and dots."""
+def check_volume_name(name: str) -> str:
+    """Return the cluster's name for a volume. Raise a DockerError if Docker refuses the name."""
     if not NAME.fullmatch(name):
         raise DockerError(400, f"{name!r} includes invalid characters for a local volume name")
-    plain = re.sub("[^a-z0-9]", "-", name.lower())[:NAME_LENGTH_MAX].strip("-")
-    digest = hashlib.sha256(name.encode()).hexdigest()[:8]
-    return name if plain == name else f"{plain[: NAME_LENGTH_MAX - 9]}-{digest}"
+    return volume_name(name)
 
 
 def read_limits(host: Fields) -> pb.Limits:
     """Return the limits of a HostConfig; 0 for those that it does not set."""
+    return _to_spec(_read_limits(host)).limits
+
+
+def _read_limits(host: Fields) -> HostConfig:
     quota_us = max(host.get("CpuQuota", 0), 0)
-    period_us = host.get("CpuPeriod", 0)
-    memory = host.get("Memory", 0)
+    period_us = host.get("CpuPeriod", 0) or _CPU_PERIOD_US
+    millicores = host.get("NanoCpus", 0) // 10**6 or 1000 * quota_us // period_us
+    return HostConfig(
+        cpu=f"{millicores}m" if millicores else "",
+        memory_bytes=host.get("Memory", 0),
+        reserved_memory_bytes=host.get("MemoryReservation", 0),
+        processes=host.get("PidsLimit", 0),
+    )
+
+
+def _to_spec(host: HostConfig) -> pb.SandboxSpec:
     try:
-        return pb.Limits(
-            cpu_millicores=host.get("NanoCpus", 0) // 10**6
-            or 1000 * quota_us // (period_us or _CPU_PERIOD_US),
-            memory_bytes=max(memory, MEMORY_BYTES_MIN) if memory > 0 else 0,
-            reserved_memory_bytes=host.get("MemoryReservation", 0),
-            processes_max=max(host.get("PidsLimit", 0), 0),
-        )
-    except ValueError as error:
-        raise DockerError(400, f"invalid resource limit: {error}") from None
+        return make_spec(host.to_options())
+    except InvalidArgumentError as error:
+        raise DockerError(400, error.message) from None
 
 
-def read_restart_policy(host: Fields) -> tuple[str, int]:
-    """Return the name of the restart policy of a HostConfig, and its number of retries."""
+def read_restart_policy(host: Fields) -> RestartPolicy:
+    """Return the restart policy of a HostConfig."""
     policy = host.part("RestartPolicy")
-    name = policy.get("Name", "")
-    if name not in _RESTART_POLICIES:
+    name = policy.get("Name", "") or "no"
+    if name not in RESTART_POLICIES:
         raise DockerError(400, f"invalid restart policy: unknown policy '{name}'")
-    return name or "no", policy.get("MaximumRetryCount", 0)
+    return RestartPolicy(name, policy.get("MaximumRetryCount", 0))
 
 
 def check_unread(fields: Fields) -> list[str]:
@@ -190,7 +196,7 @@ class ContainerSettings:
         self.groups = host.texts("GroupAdd")
         self.is_auto_removed = host.get("AutoRemove", False)
         self.restart_policy = read_restart_policy(host)
-        if self.is_auto_removed and self.restart_policy[0] != "no":
+        if self.is_auto_removed and self.restart_policy.name != "no":
             raise DockerError(400, "can't create 'AutoRemove' container with restart policy")
         self.terminal_size = host.get("ConsoleSize", [0, 0])
         self.log_config = self._read_log_config(host.part("LogConfig"))
@@ -199,7 +205,6 @@ class ContainerSettings:
         self.ports = self._read_ports(host)
         self.networks = self._read_networks(body, host)
         self.spec = self._make_spec(body, host)
-        self.spec.hostname = config["Hostname"]
         # Mark the field as read. Every sandbox has an init process.
         host.get("Init", False)
         # Mark the field as read. The client writes this file itself.
@@ -207,35 +212,33 @@ class ContainerSettings:
         self.warnings += (*check_unread(body), *check_unread(host))
 
     def _make_spec(self, body: Fields, host: Fields) -> pb.SandboxSpec:
-        runtime = host.get("Runtime", body.get("Runtime", ""))
-        if runtime not in _RUNTIMES:
-            raise DockerError(400, f"unknown or invalid runtime name: {runtime}")
-        spec = pb.SandboxSpec(limits=read_limits(host), runtime=_RUNTIMES[runtime])
-        spec.privileged = self._read_privileges(host)
-        spec.MergeFrom(read_hardening(host, spec.privileged))
+        ulimits = host.parts("Ulimits")
+        settings = replace(
+            _read_limits(host),
+            shm_size_bytes=host.get("ShmSize", 0),
+            gpus=self._read_gpus(host),
+            runtime=host.get("Runtime", body.get("Runtime", "")),
+            is_privileged=host.get("Privileged", False),
+            has_devices=self._read_devices(host),
+            is_read_only=host.get("ReadonlyRootfs", False),
+            cap_drop=host.texts("CapDrop"),
+            cap_add=host.texts("CapAdd"),
+            security_opt=host.texts("SecurityOpt"),
+            ulimits=[
+                f"{it.get('Name', '')}={it.get('Soft', 0)}:{it.get('Hard', 0)}" for it in ulimits
+            ],
+            extra_hosts=host.texts("ExtraHosts"),
+            hostname=self.config["Hostname"],
+        )
+        spec = _to_spec(settings)
         spec.env.update(to_variables(body.texts("Env")))
         storage = host.part("StorageOpt")
         if size := storage.get("size", ""):
             spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])I?B?$", r"\1i", size.upper()))
         check_unread(storage)
-        for request in host.parts("DeviceRequests"):
-            ids = request.texts("DeviceIDs")
-            count = len(ids) or request.get("Count", 0)
-            if request.get("Driver", "") not in ("", "nvidia"):
-                raise refuse("this driver of devices", "use `prismctl docker --device KIND`")
-            # A sandbox has exclusive use of its devices, and its node is not known yet.
-            if count < 0 or "all" in ids:
-                raise refuse("`--gpus all`", "give the number of GPUs, such as `--gpus 1`")
-            try:
-                if count:
-                    spec.devices["nvidia.com/gpu"] += count
-            except ValueError:
-                raise DockerError(400, f"invalid number of devices: {count}") from None
-            if ids:
-                self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
         for each in self.mounts:
             if each.kind == "volume" and not each.is_anonymous:
-                name = volume_name(each.source)
+                name = check_volume_name(each.source)
                 is_read_only = each.is_read_only
                 spec.volumes.add(
                     name=name, path=each.target, read_only=is_read_only, no_copy=each.is_empty
@@ -251,10 +254,24 @@ class ContainerSettings:
                 spec.mounts.add(path=each.target, seal=True, file=True)
         return spec
 
-    def _read_privileges(self, host: Fields) -> bool:
-        """Return whether the container needs full kernel privileges, and so its own kernel."""
+    def _read_gpus(self, host: Fields) -> int:
+        total = 0
+        for request in host.parts("DeviceRequests"):
+            ids = request.texts("DeviceIDs")
+            count = len(ids) or request.get("Count", 0)
+            if request.get("Driver", "") not in ("", "nvidia"):
+                raise refuse("this driver of devices", "use `prismctl docker --device KIND`")
+            # A sandbox has exclusive use of its devices, and its node is not known yet.
+            if count < 0 or "all" in ids:
+                raise refuse("`--gpus all`", "give the number of GPUs, such as `--gpus 1`")
+            total += count
+            if ids:
+                self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
+        return total
+
+    def _read_devices(self, host: Fields) -> bool:
+        """Return whether the container has devices. A device that no sandbox has is refused."""
         devices = host.parts("Devices")
-        added = host.texts("CapAdd")
         for each in devices:
             if not has_device(path := each.get("PathOnHost", ""), each.get("PathInContainer", "")):
                 raise refuse(
@@ -262,7 +279,7 @@ class ContainerSettings:
                     f"{_NODE_NOT_SHARED}; it can have its own {DEVICES_TEXT}; for GPUs use "
                     "--gpus, and for others `prismctl docker --device`",
                 )
-        return host.get("Privileged", False) or bool(devices) or needs_privileges(added)
+        return bool(devices)
 
     def _read_log_config(self, given: Fields) -> dict[str, Any]:
         driver = given.get("Type", "") or "json-file"
@@ -363,13 +380,15 @@ def read_aliases(endpoint: Fields) -> list[str]:
 
 def _merge_config(body: Fields, image: Fields) -> dict[str, Any]:
     """Return Docker's `Config`: the settings of the request, with the image's as defaults."""
-    has_own = body.has("Entrypoint")
-    entrypoint = (body if has_own else image).texts("Entrypoint")
-    command = body.texts("Cmd") or ([] if body.texts("Entrypoint") else image.texts("Cmd"))
+    entrypoint, command = merge_command(
+        {name: image.texts(name) for name in ("Entrypoint", "Cmd")},
+        body.texts("Entrypoint") if body.has("Entrypoint") else None,
+        body.texts("Cmd"),
+    )
     variables = {each.partition("=")[0]: each for each in body.texts("Env")}
     variables |= {each.partition("=")[0]: each for each in image.texts("Env")} | variables
     config: dict[str, Any] = {
-        "Entrypoint": None if entrypoint in ([], [""]) else entrypoint,
+        "Entrypoint": entrypoint or None,
         "Cmd": command or None,
         "Env": list(variables.values()),
         "Labels": image.labels() | body.labels(),
@@ -386,8 +405,7 @@ def _merge_config(body: Fields, image: Fields) -> dict[str, Any]:
     for name in ("Interval", "Timeout", "StartPeriod", "StartInterval"):
         if body.part("Healthcheck").get(name, 0) < 0:
             raise DockerError(400, f"invalid Healthcheck: {name} cannot be negative")
-    own_check = {key: value for key, value in body.part("Healthcheck").raw.items() if value}
-    if check := image.part("Healthcheck").raw | own_check:
+    if check := merge_checks(image.part("Healthcheck").raw, body.part("Healthcheck").raw):
         config["Healthcheck"] = check
     if body.has("StopTimeout"):
         config["StopTimeout"] = body.get("StopTimeout", 0)

@@ -3,19 +3,19 @@
 import os
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from prism_cli.command import command
+from prism_cli.command import command, takes_options
 from prism_cli.image.views import name_of
 from prism_cli.not_recorded import check_recording
 from prism_cli.option_kinds import time_option
-from prism_cli.sandbox import options
+from prism_cli.sandbox.create import flags
+from prism_cli.sandbox.create.request import make_request
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
 from prism_client.aio.building.build import BuildOptions, build_image
-from prism_client.aio.options import SandboxOptions
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_formats.archive import links
@@ -70,6 +70,7 @@ _RunTimeout = Annotated[
         "prismctl image build . -t app:v4 --secret id=token,src=token.txt",
     ],
 )
+@takes_options(flags.parameters("cpu", "memory", "disk", "allow", "allow_dns", "downloads"))
 def build(
     settings: Settings,
     directory: _Directory,
@@ -80,12 +81,8 @@ def build(
     secrets: _Secrets = None,
     no_cache: _NoCache = False,
     run_timeout: _RunTimeout = None,
-    allow: options.Allow = None,
-    allow_dns: options.AllowDns = None,
-    downloads: options.Downloads = None,
-    cpu: options.Cpu = None,
-    memory: options.Memory = None,
-    disk: options.Disk = None,
+    *,
+    given: dict[str, Any],
 ) -> None:
     """Build an image from a Dockerfile. Its commands run in sandboxes on a node.
 
@@ -98,16 +95,8 @@ def build(
         sys.stderr.write(text)
         sys.stderr.flush()
 
-    sandbox_options: SandboxOptions = {
-        "allow": allow or (),
-        "allow_dns": allow_dns or (),
-        "memory": memory or 0,
-        "disk": disk or 0,
-    }
-    if downloads:
-        sandbox_options["downloads"] = downloads
-    if cpu:
-        sandbox_options["cpu"] = f"{cpu}m"
+    sandbox_options: Any = flags.read_flags(given)
+    request = make_request(sandbox_options)  # checks the values, and names their flags in errors
     build_options: BuildOptions = {
         "dockerfile": file or directory / "Dockerfile",
         "target": target,
@@ -119,7 +108,7 @@ def build(
     }
     with Client(settings.client_config()) as client:
         built = run(build_image(client.connection, directory, tag, build_options, sandbox_options))
-        check_recording(client, downloads or "")
+        check_recording(client, request.spec.downloads)
     write_change(settings.format, built, name_of(built))
 
 

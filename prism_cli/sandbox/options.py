@@ -11,7 +11,6 @@ from prism_cli.completion import (
     complete_sandbox,
     complete_snapshot,
 )
-from prism_cli.option_kinds import cpu_option, size_option
 from prism_client.spec_texts import parse_network
 from prism_contract.errors import InvalidArgumentError
 
@@ -101,20 +100,6 @@ Snapshot = Annotated[
         autocompletion=complete_snapshot,
     ),
 ]
-Cpu = Annotated[
-    int | None,
-    cpu_option(
-        "--cpu", "CPU limit in cores, such as 2 or 500m.  [default: 1; fork keeps the old limit]"
-    ),
-]
-Memory = Annotated[
-    int | None,
-    size_option("--memory", "Memory limit, such as 1Gi.  [default: 2Gi; fork keeps the old limit]"),
-]
-Disk = Annotated[
-    int | None,
-    size_option("--disk", "Disk limit for the sandbox; its image does not count.  [default: 10Gi]"),
-]
 Env = Annotated[
     list[str] | None,
     typer.Option(
@@ -148,16 +133,6 @@ AllowDns = Annotated[
         "repeatable.",
     ),
 ]
-Downloads = Annotated[
-    str | None,
-    typer.Option(
-        "--downloads",
-        metavar="MODE",
-        help="Where HTTP and HTTPS downloads come from: direct; cache, which the project shares; "
-        "record:NAME, which also keeps them; or replay:NAME, without a network.  [default: as in "
-        "the project]",
-    ),
-]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]
 AllRegions = Annotated[
     bool,
@@ -175,24 +150,12 @@ Stale = Annotated[
 ]
 
 
-def make_network(
-    mode: str, allow: Sequence[str] | None, allow_dns: Sequence[str] | None
-) -> pb.Network | None:
-    """Return the network for the options; None if the sandbox gets no network.
-
-    Args:
-        mode: "none", "egress" or empty. Empty means egress if there are rules, else none.
-        allow: Rules for addresses, as `parse_network` takes them.
-        allow_dns: Rules for names.
+def make_network(allow: Sequence[str] | None, allow_dns: Sequence[str] | None) -> pb.Network:
+    """Return the network that has the rules of --allow and --allow-dns.
 
     Raises:
         BadParameter: A rule is invalid. The message names its option.
     """
-    if mode == "none" and (allow or allow_dns):
-        flag = "--allow" if allow else "--allow-dns"
-        raise typer.BadParameter("needs --network egress", param_hint=f"'{flag}'")
-    if mode == "none" or not (mode or allow or allow_dns):
-        return None
     try:
         return parse_network(allow or (), allow_dns or ())
     except InvalidArgumentError as error:

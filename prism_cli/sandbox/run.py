@@ -33,6 +33,7 @@ from prism_cli.terminal.output import (
 )
 from prism_client.aio.watching import READY, starts_now, wait_until
 from prism_client.failures import had_no_effect, may_have_had_effect
+from prism_client.options.table import OPTIONS
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run as run_async
 from prism_contract.errors import NotFoundError, PrismError
@@ -53,7 +54,7 @@ _IDLE_TIMEOUT_S: Final = 60.0
         "echo 'print(6 * 7)' | prismctl run -i python3 -",
     ],
 )
-@takes_options(flags.parameters(*(flag.name for flag in flags.FLAGS if flag.in_run)))
+@takes_options(flags.parameters(*(name for name, option in OPTIONS.items() if option.in_run)))
 def run(
     settings: Settings,
     argv: list[str],
@@ -81,13 +82,14 @@ def run(
     The sandbox is also removed if the command fails or is interrupted. prismctl ends with the exit
     status of the command.
     """
-    if not argv and given["image"] == "host" and snapshot is None:
+    if not argv and given["image"] in (None, "host") and snapshot is None:
         raise typer.BadParameter(
             "name a command, or choose an image that has one of its own: --image IMAGE",
             param_hint="COMMAND",
         )
-    given["idle_timeout"] = given["idle_timeout"] or _IDLE_TIMEOUT_S
-    request = make_request(name, **given)
+    request = make_request(
+        {"name": name, "idle_timeout": _IDLE_TIMEOUT_S, **flags.read_flags(given)}
+    )
     terminal = local_terminal(tty)
     start = make_start(
         argv,

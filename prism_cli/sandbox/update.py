@@ -117,7 +117,7 @@ def update(
         raise typer.BadParameter(
             "cannot be used with --allow or --allow-dns", param_hint="--deny-all"
         )
-    network = make_network("egress" if deny_all else "", allow, allow_dns)
+    network = make_network(allow, allow_dns) if deny_all or allow or allow_dns else None
     if not limits.ByteSize() and not labels and ttl is None and network is None:
         raise nothing_to_change()
     request = sandbox_pb2.UpdateSandboxRequest(limits=limits, labels=labels, network=network)

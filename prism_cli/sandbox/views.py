@@ -17,10 +17,10 @@ from prism_client.aio.regions import describe_unreachable
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
 from prism_client.hardening import describe_hardening
-from prism_client.quantities import PRIORITIES
 from prism_client.spec_texts import describe_mount, describe_network, describe_secret
 from prism_contract.image_names import forked_from
 from prism_contract.numerals import parse_integer
+from prism_contract.quantities import PRIORITIES
 
 #: The fake runtime is marked wherever it is shown, because it isolates nothing.
 FAKE_RUNTIME: Final = "fake (runs nothing)"

@@ -142,8 +142,8 @@ def restore(
 )
 @takes_options(
     flags.parameters(
-        *("cpu", "memory", "env", "label", "ttl", "idle_timeout", "allow", "allow_dns", "history"),
-        *("on_idle", "volume", "network", "on_node_loss", "reset"),
+        *("cpu", "memory", "env", "labels", "ttl", "idle_timeout", "allow", "allow_dns", "history"),
+        *("on_idle", "volumes", "network", "on_node_loss", "reset"),
     )
 )
 def fork(
@@ -174,7 +174,7 @@ def fork(
     Volumes are not copied. To let the copies write to a volume of the original, name it with
     --volume. To leave the volumes out, use --reset volumes.
     """
-    request = make_request(new_name, **given)
+    request = make_request({"name": new_name, **flags.read_flags(given)})
     client = Client(settings.client_config())
     batch = fork_sandbox(
         client.connection, name, request, count, memory=False if without_memory else None

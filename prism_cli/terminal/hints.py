@@ -10,9 +10,8 @@ import click
 
 from prism_contract.errors import PrismError, SandboxRestoredError
 
-#: Maps each request field to the option or argument that sets it. A field of `spec` that is missing
-#: here uses the entry of the same field without `spec.`, or else the option with the field's own
-#: name.
+#: Maps request fields to the option or argument that sets them, apart from the fields that the
+#: table of sandbox options has.
 _FLAG_OF_FIELD: Final = {
     "api": "--api",
     "name": "NAME",
@@ -21,32 +20,11 @@ _FLAG_OF_FIELD: Final = {
     "image": "IMAGE",
     "request_id": "--request-id",
     "page_token": "the page token",
-    "spec.image": "--image",
     "spec.start_command.args": "ARG",
-    "spec.start_command.ready_check": "--ready-check",
-    "spec.start_command.ready_timeout": "--ready-timeout",
-    "spec.history_output_bytes": "--history-output",
-    "spec.volumes": "--volume",
-    "spec.mounts": "--mount",
-    "spec.secrets": "--secret",
-    "spec.ulimits": "--ulimit",
-    "spec.extra_hosts": "--extra-host",
-    "spec.devices": "--device",
     "spread": "--spread",
     "near": "--near",
-    "limits.cpu_millicores": "--cpu",
-    "limits.memory_bytes": "--memory",
-    "limits.disk_bytes": "--disk",
-    "limits.processes_max": "--processes",
-    "limits.output_bytes_per_second": "--output-rate",
-    "limits.reserved_cpu_millicores": "--reserved-cpu",
-    "limits.reserved_memory_bytes": "--reserved-memory",
-    "limits.shm_size_bytes": "--shm-size",
     "network": "--network",
-    "network.mode": "--network",
     "network.private": "--network",
-    "network.allow": "--allow",
-    "network.allow_dns": "--allow-dns",
     "quota.sandboxes": "--sandboxes",
     "quota.cpu_millicores": "--cpu",
     "quota.memory_bytes": "--memory",
@@ -160,6 +138,11 @@ def flag_of(field: str) -> str:
 
 
 def _find_flag(field: str) -> str | None:
+    # Imported here, because commands without a failure do not need the table.
+    from prism_client.options.apply import find_option
+
+    if field not in _FLAG_OF_FIELD and (option := find_option(field)):
+        return option.flag
     name = field.removeprefix("spec.")
     own = f"--{name.replace('_', '-')}" if name != field and name.isidentifier() else None
     return _FLAG_OF_FIELD.get(field) or _FLAG_OF_FIELD.get(name, own)

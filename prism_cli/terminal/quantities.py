@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from prism_client import quantities
+from prism_contract import quantities
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 
@@ -18,7 +18,7 @@ Value = TypeVar("Value")
 
 
 def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
-    """Wrap a parser of the SDK so that it raises click's errors, which name the option."""
+    """Wrap a parser so that it raises click's errors, which name the option."""
 
     def parse_option(text: Any) -> Value:
         try:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from prism_client.containers.commands import RestartPolicy
 from prism_contract.errors import InvalidArgumentError
 
 Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
@@ -18,41 +19,6 @@ class Build:
     dockerfile: Path | None = None
     target: str = ""
     args: Mapping[str, str] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class HealthCheck:
-    """A command that succeeds when a service is healthy.
-
-    A number that is 0 selects the image's setting, or else Docker's default.
-
-    Attributes:
-        command: A program with its arguments, or a string for the shell. None selects the image's
-            check, and an empty list disables the check.
-        interval_s: Time between two checks.
-        timeout_s: A check that takes longer fails.
-        retries: Number of consecutive failures after which the service is unhealthy.
-        start_period_s: Failures in this time after the start do not count.
-    """
-
-    command: list[str] | str | None = None
-    interval_s: float = 0.0
-    timeout_s: float = 0.0
-    retries: int = 0
-    start_period_s: float = 0.0
-
-
-@dataclass(frozen=True)
-class Restart:
-    """When the command of a service starts again after it has ended.
-
-    Attributes:
-        is_always: Whether it also starts again after a success.
-        count_max: How often it starts again. 0 means that there is no limit.
-    """
-
-    is_always: bool
-    count_max: int = 0
 
 
 @dataclass(frozen=True)
@@ -101,14 +67,14 @@ class Service:
         files: The files that are copied into its sandbox before its command starts.
         ports: Ports that users may want to reach, such as 8080:80.
         depends_on: The conditions that other services must meet before its command starts.
-        healthcheck: Its health check. If None, the image's check is used, if there is one.
+        healthcheck: Its own settings for the health check, as in Docker's `Healthcheck`.
         is_default: Whether it has the key `x-default`.
         networks: Its networks. It can reach the services that are on one of them.
         is_internal: Whether Docker would give it no external access: it has only `internal`
             networks, or none.
         directories: The local directory of each bind mount, by target path.
         may_get_rules: Whether its sandbox can get network rules later, although it has none now.
-        restart: When its command starts again. If None, it never does.
+        restart: When its command starts again.
         has_terminal: Whether its command has a terminal.
         has_input: Whether the standard input of its command stays open.
         is_logged: Whether the logs of its sandbox have the output of its command.
@@ -129,13 +95,13 @@ class Service:
     files: tuple[CopiedFile, ...] = ()
     ports: tuple[str, ...] = ()
     depends_on: Mapping[str, Condition] = field(default_factory=dict)
-    healthcheck: HealthCheck | None = None
+    healthcheck: Mapping[str, Any] = field(default_factory=dict)
     is_default: bool = False
     networks: tuple[str, ...] = ()
     is_internal: bool = False
     directories: Mapping[str, Path] = field(default_factory=dict)
     may_get_rules: bool = False
-    restart: Restart | None = None
+    restart: RestartPolicy = field(default_factory=RestartPolicy)
     has_terminal: bool = False
     has_input: bool = False
     is_logged: bool = True
@@ -153,12 +119,15 @@ class Project:
         services: The services, each after those that it depends on.
         warnings: Messages about behaviour that differs from Docker.
         shared_volumes: The volumes that are `external` or have a fixed `name`.
+        old_volume_names: The name that Prism 0.1.0 gave to a volume, by its name today, if they
+            differ.
     """
 
     name: str
     services: tuple[Service, ...]
     warnings: tuple[str, ...] = ()
     shared_volumes: frozenset[str] = frozenset()
+    old_volume_names: Mapping[str, str] = field(default_factory=dict)
 
 
 class ComposeError(InvalidArgumentError):

@@ -4,14 +4,17 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from prism_client.compose.model import ComposeError, Restart
+from prism_client.compose.model import ComposeError
 from prism_client.compose.values import check_keys, expect_mapping, to_count, to_text
+from prism_client.containers.commands import RESTART_POLICIES, RestartPolicy
 
+#: Other names for restart policies.
+_POLICIES: Final = {"": "no", "none": "no", "false": "no", "any": "always"}
 #: Other names for architectures, which Docker accepts too.
 _ARCHITECTURES: Final = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64"}
 
 
-def read_restart(values: Mapping[str, Any], where: str) -> Restart | None:
+def read_restart(values: Mapping[str, Any], where: str) -> RestartPolicy:
     """Return when the command starts again. As in Docker, `deploy` overrides `restart`."""
     if given := (values.get("deploy") or {}).get("restart_policy"):
         where += "deploy.restart_policy"
@@ -23,13 +26,10 @@ def read_restart(values: Mapping[str, Any], where: str) -> Restart | None:
     else:
         where += "restart"
         name, _, count = to_text(values.get("restart")).partition(":")
-    if name in ("", "no", "none", "false"):
-        return None
-    if name in ("always", "any", "unless-stopped"):
-        return Restart(is_always=True)
-    if name != "on-failure":
+    name = _POLICIES.get(name, name)
+    if name not in RESTART_POLICIES:
         raise ComposeError(f"{where}: {name} is not a policy such as always or on-failure:3")
-    return Restart(is_always=False, count_max=max(to_count(count or 0, where), 0))
+    return RestartPolicy(name, to_count(count or 0, where) if name == "on-failure" else 0)
 
 
 def read_logging(values: Mapping[str, Any], where: str) -> bool:

@@ -12,7 +12,9 @@ from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.compose.service import ADDRESSES_HINT, ServiceReader
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_list, to_text
 from prism_client.compose.variables import Expander, read_limited
+from prism_client.containers.volumes import volume_name
 from prism_contract.egress import MEMBERS_MAX
+from prism_contract.limits import NAME_LENGTH_MAX
 from prism_formats.archive import links
 
 #: Names that Docker Compose looks for in a directory.
@@ -125,7 +127,9 @@ def parse_project(
     if len(chosen) > MEMBERS_MAX:
         raise ComposeError(f"services: {len(chosen)}; use at most {MEMBERS_MAX}")
     project = to_project_name(name)
-    volumes = _read_volumes(contents.get("volumes"), project)
+    docker_names = _read_volumes(contents.get("volumes"), docker_name or project)
+    volumes = {key: volume_name(each) for key, each in docker_names.items()}
+    plain_names = _plain_names(_read_volumes(contents.get("volumes"), project))
     networks = _read_networks(contents.get("networks"), docker_name)
     reader = ServiceReader(contents, volumes, networks, warnings)
     services = _in_order([reader.read(key, chosen) for key in chosen])
@@ -133,9 +137,15 @@ def parse_project(
         volumes[key]
         for key, settings in (contents.get("volumes") or {}).items()
         # A `name` with the project's prefix can come from ${COMPOSE_PROJECT_NAME}.
-        if to_flag((settings or {}).get("external")) or not volumes[key].startswith(f"{project}-")
+        if to_flag((settings or {}).get("external"))
+        or not plain_names[key].startswith(f"{project}-")
     )
-    return Project(project, services, tuple(dict.fromkeys(warnings)), shared)
+    old_names = {
+        volumes[key]: each
+        for key, each in plain_names.items()
+        if each != volumes[key] and 0 < len(each) <= NAME_LENGTH_MAX
+    }
+    return Project(project, services, tuple(dict.fromkeys(warnings)), shared, old_names)
 
 
 def _read_name(texts: Sequence[str], variables: Expander) -> str:
@@ -171,9 +181,8 @@ def _read_networks(given: Any, project: str) -> dict[str, str]:
 
 
 def _read_volumes(given: Any, project: str) -> dict[str, str]:
-    """Return the name in the cluster of each named volume."""
+    """Return the name of each named volume, as Docker calls it."""
     names: dict[str, str] = {}
-    original_names: dict[str, str] = {}
     for key, value in expect_mapping(given or {}, "volumes").items():
         settings = expect_mapping(value or {}, f"volumes.{key}")
         check_keys(settings, {"name", "external", "driver", "labels"}, f"volumes.{key}.")
@@ -183,13 +192,23 @@ def _read_volumes(given: Any, project: str) -> dict[str, str]:
         default_name = key if to_flag(external) else f"{project}_{key}"
         if isinstance(external, dict):  # the old syntax, `external: {name: NAME}`
             default_name = to_text(external.get("name")) or default_name
-        text = to_text(settings.get("name")) or default_name
-        name = names[key] = _to_name(text)
-        if original_names.setdefault(name, text) != text:
-            raise ComposeError(
-                f"volumes.{key}: another volume is {name} in the cluster too: rename one"
-            )
+        names[key] = to_text(settings.get("name")) or default_name
     return names
+
+
+def _plain_names(volumes: Mapping[str, str]) -> dict[str, str]:
+    """Return the name that Prism 0.1.0 gave to each volume. A volume with that name is still used.
+
+    Raises:
+        ComposeError: Two volumes have the same plain name, so one could get the other's files.
+    """
+    first: dict[str, str] = {}
+    for key, name in volumes.items():
+        if first.setdefault(_to_name(name), name) != name:
+            raise ComposeError(
+                f"volumes.{key}: another volume is {_to_name(name)} in the cluster too: rename one"
+            )
+    return {key: _to_name(name) for key, name in volumes.items()}
 
 
 def _in_order(services: Sequence[Service]) -> tuple[Service, ...]:

@@ -1,12 +1,13 @@
 """Reads one service of a compose file."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final, get_args
 
 from prism_client.compose.files import LocalPath
 from prism_client.compose.hardening import HARDENING_KEYS, read_hardening
-from prism_client.compose.model import Build, ComposeError, Condition, HealthCheck, Service
+from prism_client.compose.model import Build, ComposeError, Condition, Service
 from prism_client.compose.mounts import Mounts
 from prism_client.compose.policies import (
     read_architecture,
@@ -18,6 +19,7 @@ from prism_client.compose.values import (
     check_keys,
     expect_list,
     expect_mapping,
+    expect_text,
     to_bytes,
     to_command,
     to_count,
@@ -27,34 +29,54 @@ from prism_client.compose.values import (
     to_seconds,
     to_text,
 )
-from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
+from prism_client.containers.host_config import DEVICES_TEXT, GPU, has_device
+from prism_client.options.apply import make_spec
+from prism_client.options.kinds import Shape
+from prism_client.options.table import OPTIONS
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_labels
 from prism_contract.numerals import parse_integer
 
-#: Options of Prism that have no key in a compose file, for the key `x-prism` of a service.
-PRISM_OPTIONS: Final = frozenset({
-    "allow", "allow_dns", "devices", "disk", "downloads", "history", "history_output",
-    "mark_port", "model", "node_selector", "on_preemption", "output_rate", "priority",
-    "public_ports", "runtime", "secrets", "start_timeout", "wake_on_request",
-})  # fmt: skip
-_PRISM_KEYS: Final = PRISM_OPTIONS | {"copy_binds"}
+#: The keys of `x-prism`, each with the shape of its value.
+_PRISM_KEYS: Final = {
+    "copy_binds": Shape.SWITCH,
+    "start_timeout": Shape.QUANTITY,
+    **{name: option.kind.shape for name, option in OPTIONS.items() if option.in_compose},
+}
+#: Each converts a value to its type in the SDK. A value from a variable is always a text.
+_READERS: Final[dict[Shape, Callable[[Any, str], Any]]] = {
+    Shape.SWITCH: lambda value, _: to_flag(value),
+    Shape.TEXT: expect_text,
+    Shape.QUANTITY: lambda value, _: value if type(value) is int else to_text(value),
+    Shape.NUMBER: lambda value, where: to_count(value or 0, where),
+    Shape.TEXTS: lambda value, where: to_list(value or [], where),
+    Shape.NUMBERS: lambda value, where: [to_count(it, where) for it in to_list(value or [], where)],
+    Shape.PAIRS: lambda value, where: {key: it or "" for key, it in to_pairs(value, where).items()},
+    Shape.COUNTS: lambda value, where: {
+        key: to_count(it, where) for key, it in expect_mapping(value or {}, where).items()
+    },
+}
 _KEYS: Final = frozenset({
     "image", "build", "command", "entrypoint", "environment", "working_dir", "user",
     "ports", "volumes", "depends_on", "healthcheck", "cpus", "mem_limit", "mem_reservation",
     "pids_limit", "deploy", "networks", "network_mode", "hostname", "container_name", "labels",
     "profiles", "secrets", "configs", "links", "runtime", "gpus", "scale",
-    "privileged", "cap_add", "devices", "restart", "logging", "platform", "pull_policy",
+    "stop_grace_period", "devices", "restart", "logging", "platform", "pull_policy",
     "stdin_open", "tty", "tmpfs", *HARDENING_KEYS,
     # These make no difference: every sandbox has an init process, and all ports are open.
     "init", "expose",
 })  # fmt: skip
-#: The runtimes of Docker that Prism has too. Empty: the default of the node.
-_RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
 _PORTS: Final = re.compile(
     r"(?:(?:.*:)?(?:(\d{1,9})(?:-\d+)?)?:)?(\d{1,9})(?:-(\d{1,9}))?(?:/\w+)?", re.ASCII
 )
+#: The durations of a health check, with their names in Docker's API.
+_HEALTH_TIMES: Final = {
+    "interval": "Interval",
+    "timeout": "Timeout",
+    "start_period": "StartPeriod",
+    "start_interval": "StartInterval",
+}
 #: Only this many ports of a range are shown.
 _PORTS_MAX: Final = 32
 ADDRESSES_HINT: Final = "Prism chooses the addresses, so use the name of the service"
@@ -89,8 +111,6 @@ _IGNORED_IN_BUILD: Final = dict.fromkeys(
 _IGNORED_IN_NETWORK: Final = dict.fromkeys(
     ("priority", "gw_priority"), "a sandbox has one address for all its networks"
 )
-#: GPUs as the CDI files of NVIDIA name them.
-GPU: Final = "nvidia.com/gpu"
 
 
 class ServiceReader:
@@ -215,19 +235,30 @@ class ServiceReader:
     # ── Sandbox ──
 
     def _read_options(self, values: Mapping[str, Any], where: str) -> dict[str, Any]:
-        options: dict[str, Any] = {"env": _with_values(values["environment"])}
         cpus, memory, pids, reserved = self._read_limits(values, where)
-        if cores := _to_cores(reserved.get("cpus")):
-            options["reserved_cpu"] = cores
-        if reserved.get("memory"):
-            field = f"{where}deploy.resources.reservations.memory"
-            options["reserved_memory"] = to_bytes(reserved["memory"], field)
-        if cores := _to_cores(cpus):
-            options["cpu"] = cores
-        if memory:
-            options["memory"] = to_bytes(memory, f"{where}mem_limit")
-        if pids and to_count(pids, f"{where}pids_limit") > 0:
-            options["processes"] = to_count(pids, f"{where}pids_limit")
+        reservation = f"{where}deploy.resources.reservations.memory"
+        host = replace(
+            read_hardening(values, where),
+            cpu=_to_cores(cpus),
+            reserved_cpu=_to_cores(reserved.get("cpus")),
+            memory_bytes=to_bytes(memory or 0, f"{where}mem_limit"),
+            reserved_memory_bytes=to_bytes(reserved.get("memory") or 0, reservation),
+            processes=to_count(pids or 0, f"{where}pids_limit"),
+            gpus=self._read_gpus(values, where),
+            runtime=to_text(values.get("runtime")),
+            has_devices=self._read_devices(values, where),
+            hostname=to_text(values.get("hostname")),
+        )
+        try:
+            options = host.to_options()
+            make_spec(options)  # fail before any service starts
+        except InvalidArgumentError as error:
+            raise ComposeError(where + error.message) from None
+        options["env"] = _with_values(values["environment"])
+        if host.hostname:
+            options["env"] = {"HOSTNAME": host.hostname, **options["env"]}
+        if (grace := values.get("stop_grace_period")) is not None:
+            options["stop_grace_period"] = to_seconds(grace, f"{where}stop_grace_period")
         labels: dict[str, str] = {}
         for key, value in (values.get("labels") or {}).items():
             try:
@@ -237,26 +268,13 @@ class ServiceReader:
                 self.warnings.append(f"{error.message}; this label is ignored")
         if labels:
             options["labels"] = labels
-        if gpus := self._read_gpus(values, where):
-            options["devices"] = {GPU: gpus}
-        if self._read_privileges(values, where):
-            options["privileged"] = True
-        options |= read_hardening(values, where, "privileged" in options)
-        if hostname := to_text(values.get("hostname")):
-            options["hostname"] = hostname
-            options["env"] = {"HOSTNAME": hostname, **options["env"]}
-        runtime = to_text(values.get("runtime"))
-        if runtime not in _RUNTIMES:
-            raise ComposeError(f"{where}runtime: {runtime} is not supported: use runc or runsc")
-        if _RUNTIMES[runtime]:
-            options["runtime"] = _RUNTIMES[runtime]
         prism_options = _read_prism_options(values.get("x-prism"), f"{where}x-prism")
-        if gpus and "devices" in prism_options:
-            prism_options["devices"] = {GPU: gpus, **prism_options["devices"]}
+        if host.gpus and "devices" in prism_options:
+            prism_options["devices"] = {GPU: host.gpus, **prism_options["devices"]}
         return {**options, **prism_options}
 
-    def _read_privileges(self, values: Mapping[str, Any], where: str) -> bool:
-        """Return whether a service needs full kernel privileges, and so its own kernel."""
+    def _read_devices(self, values: Mapping[str, Any], where: str) -> bool:
+        """Return whether a service has `devices`. A device that no sandbox has is refused."""
         devices = expect_list(values.get("devices"), f"{where}devices")
         for each in devices:
             is_long = isinstance(each, Mapping)
@@ -270,8 +288,7 @@ class ServiceReader:
                     f"{where}devices: {source} is not supported: a sandbox can have its own "
                     f"{DEVICES_TEXT}; name other devices in `x-prism: {{devices: {{KIND: 1}}}}`"
                 )
-        added = to_list(values.get("cap_add") or [], f"{where}cap_add")
-        return to_flag(values.get("privileged")) or bool(devices) or needs_privileges(added)
+        return bool(devices)
 
     def _read_limits(
         self, values: Mapping[str, Any], where: str
@@ -364,32 +381,20 @@ def _to_cores(value: Any) -> str:
 
 
 def _read_prism_options(given: Any, where: str) -> dict[str, Any]:
-    """Return `x-prism` with the types of the SDK. A value from a variable is always a text."""
+    """Return `x-prism` as options of the SDK."""
     values = expect_mapping(given or {}, where)
-    if unknown := set(values) - _PRISM_KEYS:
+    if unknown := values.keys() - _PRISM_KEYS.keys():
         known = ", ".join(sorted(_PRISM_KEYS))
         raise ComposeError(f"{where}: no option {', '.join(sorted(unknown))}; there are {known}")
-    options: dict[str, Any] = {}
-    for key, value in values.items():
-        place = f"{where}.{key}"
-        if key in ("allow", "allow_dns", "secrets"):
-            options[key] = to_list(value or [], place)
-        elif key == "public_ports":
-            options[key] = [to_count(each, place) for each in to_list(value or [], place)]
-        elif key == "mark_port":
-            options[key] = to_count(value or 0, place)
-        elif key == "devices":
-            counts = expect_mapping(value or {}, place)
-            options[key] = {kind: to_count(count, place) for kind, count in counts.items()}
-        elif key == "node_selector":
-            options[key] = {name: each or "" for name, each in to_pairs(value, place).items()}
-        elif key in ("wake_on_request", "copy_binds"):
-            options[key] = to_flag(value)
-        elif value is not None:
-            if key in ("model", "on_preemption") and not isinstance(value, str):
-                raise ComposeError(f"{place}: must be a text")
-            is_number = type(value) is int and key not in ("downloads", "runtime")
-            options[key] = value if is_number else to_text(value)
+    options = {
+        key: _READERS[_PRISM_KEYS[key]](value, f"{where}.{key}")
+        for key, value in values.items()
+        if value is not None
+    }
+    try:
+        make_spec(options)  # fail before any service starts
+    except InvalidArgumentError as error:
+        raise ComposeError(f"{where}.{error.message}") from None
     return options
 
 
@@ -448,31 +453,21 @@ def _read_dependencies(
     return conditions
 
 
-def _read_healthcheck(given: Any, where: str) -> HealthCheck | None:
+def _read_healthcheck(given: Any, where: str) -> dict[str, Any]:
+    """Return the values that are set, as in Docker's `Healthcheck`."""
     values = expect_mapping(given or {}, where)
-    known = {"test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"}
-    check_keys(values, known, f"{where}.")
+    check_keys(values, {"test", "retries", "disable", *_HEALTH_TIMES}, f"{where}.")
     test = values.get("test")
-    if not values:
-        return None
     if to_flag(values.get("disable")) or test in ("NONE", ["NONE"]):
-        return HealthCheck([])
-    command: list[str] | str | None = None
-    if isinstance(test, str):
-        command = test
-    elif test:
-        kind, *arguments = to_list(test, f"{where}.test")
-        if kind not in ("CMD", "CMD-SHELL") or not arguments:
-            raise ComposeError(f"{where}.test: must begin with CMD or CMD-SHELL, and a command")
-        command = arguments if kind == "CMD" else " ".join(arguments)
-
-    def seconds(key: str) -> float:
-        return to_seconds(values.get(key) or "0", f"{where}.{key}")
-
-    return HealthCheck(
-        command,
-        seconds("interval"),
-        seconds("timeout"),
-        to_count(values.get("retries") or 0, f"{where}.retries"),
-        seconds("start_period"),
+        return {"Test": ["NONE"]}
+    words = (
+        ["CMD-SHELL", test]
+        if test and isinstance(test, str)
+        else to_list(test or [], f"{where}.test")
     )
+    if words and (words[0] not in ("CMD", "CMD-SHELL") or len(words) < 2):
+        raise ComposeError(f"{where}.test: must begin with CMD or CMD-SHELL, and a command")
+    check = {"Test": words, "Retries": to_count(values.get("retries") or 0, f"{where}.retries")}
+    for key, name in _HEALTH_TIMES.items():
+        check[name] = round(to_seconds(values.get(key) or "0", f"{where}.{key}") * 1e9)
+    return {name: value for name, value in check.items() if value}

@@ -46,6 +46,13 @@ def expect_list(value: Any, where: str) -> list[Any]:
     return value or []
 
 
+def expect_text(value: Any, where: str) -> str:
+    """Return a value that must be a text. Raises a ComposeError."""
+    if not isinstance(value, str):
+        raise ComposeError(f"{where}: must be a text")
+    return value
+
+
 def check_keys(
     values: Mapping[str, Any], known: Collection[str], prefix: str, hints: Mapping[str, str] = {}
 ) -> None:

@@ -29,6 +29,7 @@ from prism_cli.docker.health import Health
 from prism_cli.docker.http import Call, DockerError, serve_connection
 from prism_cli.docker.networks import Network
 from prism_cli.docker.output import STDOUT, Output
+from prism_cli.docker.provisioning import sandbox_request
 from prism_cli.docker.routes import (  # noqa: F401
     archives,
     builds,
@@ -159,7 +160,7 @@ async def test_only_openhands_may_get_fewer_open_files(
     ulimit = {"Name": "nofile", "Soft": 65_536, "Hard": 65_536}
     container = await _create(engine, HostConfig={"Ulimits": [ulimit]})
     container.name = name
-    assert container._request().spec.ulimits[0].or_less == or_less  # noqa: SLF001
+    assert sandbox_request(container).spec.ulimits[0].or_less == or_less
 
 
 async def test_settings_mean_the_same_as_in_docker(engine: Engine) -> None:

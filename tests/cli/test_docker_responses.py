@@ -14,7 +14,7 @@ from prism_cli.docker.http import DockerError
 from prism_cli.docker.images import Images
 from prism_cli.docker.output import STDOUT, Output
 from prism_cli.docker.routes import images, networks, streams, system, volumes
-from prism_cli.docker.settings import volume_name
+from prism_client.containers.volumes import volume_name
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.image_names import parse_image
 

@@ -11,11 +11,11 @@ import pytest
 import yaml
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.settings import Format
 from prism_cli.terminal.hints import with_flag
 from prism_cli.terminal.output import spinner, write_record
 from prism_cli.terminal.quantities import parse_since
+from prism_client.options.table import OPTIONS, Option
 from prism_contract import errors
 from tests.cli.runners import Run, Spawn, WebServer
 from tests.rigs.fakes.prism import BROKEN, FakePrism
@@ -228,10 +228,10 @@ main()
     assert run_program(sys.executable, "-c", script, env=environment, status=status).stderr == ""
 
 
-@pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])
-def test_an_error_names_a_repeatable_flag_in_the_singular(flag: Flag) -> None:
-    option = flag.name.replace("_", "-")
-    assert with_flag(f"{flag.field}: wrong", is_invalid=True) == f"--{option}: wrong"
+@pytest.mark.parametrize("option", [it for it in OPTIONS.values() if it.field == f"spec.{it.name}"])
+def test_an_error_names_the_flag_of_its_field(option: Option) -> None:
+    flag = (option.singular or option.name).replace("_", "-")
+    assert with_flag(f"{option.field}: wrong", is_invalid=True) == f"--{flag}: wrong"
 
 
 @pytest.mark.parametrize(

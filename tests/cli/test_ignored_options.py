@@ -170,9 +170,7 @@ async def test_a_client_that_always_asks_for_the_internet_gets_its_sandbox(
 def test_prismctl_refuses_a_bind_mount_whose_changes_would_be_lost(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services: {a: {image: a, volumes: ['./data:/data']}}")
     with pytest.raises(ComposeError, match=r"changes in /data would not reach .*copy_binds"):
-        create_services(
-            Mock(), tmp_path, [], name="", label=None, ttl=None, idle_timeout=None, history=None
-        )
+        create_services(Mock(), tmp_path, [], "", {})
 
 
 @pytest.mark.parametrize(

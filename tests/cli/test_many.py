@@ -70,7 +70,7 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
         (b'{"name": "a", "name": "b"}', b"'name' is given twice"),
         (b"env: {A: x, A: y}", b"env: 'A' is given twice"),
-        (b"public_ports: [80, 0]", b"is not a list of ports"),
+        (b"public_ports: [80, 0]", b"public_ports: must be from 1 to 65535"),
         (b"snapshot: a\nimage: b\n", b"snapshot: cannot be combined with image"),
         (b"processes: 0", b"line 1: processes: '0' is out of range"),
         (b"image: ''", b"'--image': is empty"),

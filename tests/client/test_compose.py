@@ -1,23 +1,33 @@
 """What a compose file may say, and what is refused."""
 
 import os
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
+from prism.image.v1.image_pb2 import GetImageRequest, Image
+from prism.node.v1.node_pb2 import GetNodeRequest, Node
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.volume.v1.volume_pb2 import GetVolumeRequest, Volume
 
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.settings import ContainerSettings
 from prism_cli.docker.values import Fields
 from prism_client.aio.composing import start
 from prism_client.aio.composing.files import copy_files
-from prism_client.aio.composing.health import merge_check, wait_until_healthy
+from prism_client.aio.composing.health import find_check, wait_until_healthy
+from prism_client.aio.connection import Connection
 from prism_client.aio.results import LeaseExpiredError, Result
-from prism_client.compose.model import ComposeError, HealthCheck, Project, Service
+from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.compose.reader import read_project
 from prism_client.compose.values import to_count
+from prism_client.config import ClientConfig
+from prism_client.containers.health import HealthCheck
+from prism_client.containers.volumes import volume_name
+from prism_contract.errors import NotFoundError
 
 #: Repeats a list of ten values eight times, each time ten times as long.
 _MANY_VALUES = "\n".join(
@@ -85,7 +95,7 @@ def test_keys_become_the_properties_of_a_sandbox(directory: Path) -> None:
     database, web = project.services
     assert database.name == "my_db"
     assert database.hostnames == ("my_db",)
-    assert database.healthcheck == HealthCheck(["pg_isready"], 90.0, 0.0, 5, 0.5)
+    assert find_check({}, database) == HealthCheck(("pg_isready",), 90, 30, 5, 0.5, 5)
     assert web.image == "python:3.12-slim"
     assert web.entrypoint == ["/run", "a b"]
     assert web.command == ["serve", "80"]
@@ -275,9 +285,9 @@ def test_services_with_a_profile_are_started_only_if_it_is_chosen(directory: Pat
 
 
 def test_a_check_can_be_turned_off_also_that_of_the_image(directory: Path) -> None:
-    assert read_one(directory, "tty: true").healthcheck is None
+    assert read_one(directory, "tty: true").healthcheck == {}
     for line in ("healthcheck: {disable: true}", "healthcheck: {test: [NONE]}"):
-        assert read_one(directory, line).healthcheck == HealthCheck([])
+        assert read_one(directory, line).healthcheck == {"Test": ["NONE"]}
 
 
 def test_file_beside_the_compose_file_has_defaults_for_variables(directory: Path) -> None:
@@ -298,7 +308,7 @@ def test_named_volumes_belong_to_the_project_unless_they_are_external(directory:
         """,
     )
     assert project.services[0].options["volumes"] == {
-        "my-shop-my-data": "/data",
+        volume_name("myshop_my_data"): "/data",
         "models": "/models:ro",
         "all-logs": "/var/log",
     }
@@ -488,7 +498,7 @@ def test_the_last_volume_at_a_target_is_mounted(directory: Path, last: str) -> N
     texts = [f"services: {{a: {{volumes: ['{it}']}}}}" for it in ("one:/data", "two:/data", last)]
     first = "services: {a: {image: x}}\nvolumes: {one: , two: }"
     (service,) = read(directory, "\n---\n".join([first, *texts])).services
-    assert service.options["volumes"] == {"my-shop-one": "/data"}
+    assert service.options["volumes"] == {volume_name("myshop_one"): "/data"}
 
 
 def test_a_missing_path_does_not_become_the_directory_of_the_project(directory: Path) -> None:
@@ -568,8 +578,8 @@ def test_a_count_of_zero_reserves_no_gpu(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("given", "merged"),
     [
-        ("retries: 9", HealthCheck(["a"], 2, 30, 9, 600)),
-        ("test: b", HealthCheck("b", 2, 30, 3, 600)),
+        ("retries: 9", HealthCheck(("a",), 2, 30, 9, 600, 5)),
+        ("test: b", HealthCheck(("/bin/sh", "-c", "b"), 2, 30, 3, 600, 5)),
         ("disable: true", None),
     ],
 )
@@ -578,7 +588,7 @@ def test_a_health_check_inherits_from_the_image(
 ) -> None:
     image = {"Healthcheck": {"Test": ["CMD", "a"], "Interval": 2e9, "StartPeriod": 600e9}}
     service = read_one(directory, f"healthcheck: {{{given}}}")
-    assert merge_check(image, service.healthcheck) == merged
+    assert find_check(image, service) == merged
 
 
 async def test_a_health_check_gets_all_retries_in_the_working_directory(
@@ -586,7 +596,7 @@ async def test_a_health_check_gets_all_retries_in_the_working_directory(
 ) -> None:
     monkeypatch.setattr("asyncio.sleep", AsyncMock())
     sandbox = Mock(exec=AsyncMock(side_effect=[Mock(exit_code=1), Mock(exit_code=0)]))
-    check = HealthCheck("a", interval_s=1e-9, retries=2)
+    check = HealthCheck(("a",), 1e-9, 30, 2, 0, 5)
     await wait_until_healthy(sandbox, Service("web", working_dir="/app"), check, "")
     assert sandbox.exec.call_args.kwargs["cwd"] == "/app"
 
@@ -594,7 +604,7 @@ async def test_a_health_check_gets_all_retries_in_the_working_directory(
 async def test_a_health_check_that_an_outage_has_held_up_does_not_count() -> None:
     results = [LeaseExpiredError(Result(1)), Mock(exit_code=0)]
     sandbox = Mock(exec=AsyncMock(side_effect=results))
-    check = HealthCheck("a", interval_s=1e-9, retries=1)
+    check = HealthCheck(("a",), 1e-9, 30, 1, 0, 5)
     await wait_until_healthy(sandbox, Service("web"), check, "")
     assert sandbox.exec.call_count == 2
 
@@ -677,7 +687,7 @@ def test_an_error_names_the_override_file_too(directory: Path) -> None:
         ('x-prism: {public_ports: ["${PORT:-80}", 81]}', {"public_ports": [80, 81]}),
         ('x-prism: {devices: {a/b: "${COUNT:-2}"}}', {"devices": {"a/b": 2}}),
         ("x-prism: {node_selector: {gpu: true}}", {"node_selector": {"gpu": "true"}}),
-        ("x-prism: {allow_dns: pypi.org, allow: }", {"allow_dns": ["pypi.org"], "allow": []}),
+        ("x-prism: {allow_dns: pypi.org, allow: }", {"allow_dns": ["pypi.org"]}),
         ("x-prism: {priority: , history: 0}", {"history": 0}),
     ],
 )
@@ -756,3 +766,81 @@ async def test_an_error_of_the_start_names_its_service(
     project = read(directory, "services: {web: {build: .}}")
     with pytest.raises(ComposeError, match=r"^services\.web: failed$"):
         await start.start_project(Mock(), project, {})
+
+
+class _Cluster:
+    """Answers the calls of a start. Only the region of the sandboxes has their image."""
+
+    def __init__(self, region: str = "", volumes: Sequence[str] = ()) -> None:
+        self._region = region
+        self._volumes = volumes
+        self.created: list[pb.SandboxSpec] = []
+        self.deleted_in: list[str] = []
+
+    async def start(self, project: Project) -> None:
+        async def call(connection: Connection, _method: Any, request: Any, *_: Any) -> Any:
+            return self._answer(connection.config.region, request)
+
+        with patch.object(Connection, "call", call):
+            await start.start_project(Connection(ClientConfig()), project, {})
+
+    def _answer(self, region: str, request: Any) -> Any:
+        if isinstance(request, pb.CreateSandboxRequest):
+            self.created.append(request.spec)
+            return pb.Sandbox(id="sb-1", region=self._region, state=pb.SANDBOX_STATE_READY)
+        if isinstance(request, pb.BatchDeleteSandboxesRequest):
+            self.deleted_in.append(region)
+            return pb.BatchDeleteSandboxesResponse(results=[{}])
+        if isinstance(request, GetVolumeRequest) and request.name in self._volumes:
+            return Volume(node_id=f"of-{request.name}")
+        if isinstance(request, GetImageRequest) and region == self._region:
+            return Image(config_json="{}")
+        if isinstance(request, GetNodeRequest) and region == self._region:
+            return Node(architecture="arm64")
+        raise NotFoundError("there is none")
+
+
+async def test_a_service_is_started_and_deleted_in_the_region_of_its_sandbox() -> None:
+    cluster = _Cluster("west")
+    await cluster.start(Project("shop", (Service("web", "app", architecture="arm64"),)))
+    with pytest.raises(ComposeError, match="the node has arm64"):
+        await cluster.start(Project("shop", (Service("web", "app", architecture="amd64"),)))
+    assert cluster.deleted_in == ["west"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "old", "docker_name"),
+    [("", "my-shop-my-data", "myshop_my_data"), ("{external: true}", "my-data", "my_data")],
+)
+async def test_a_volume_of_the_first_release_stays_in_use(
+    directory: Path, settings: str, old: str, docker_name: str
+) -> None:
+    text = f"volumes:\n  my_data: {settings}\nservices: {{a: {{image: b, volumes: [my_data:/d]}}}}"
+    project = read(directory, text)
+    new = volume_name(docker_name)
+    for existing, used in (([], new), ([new], new), ([old], old)):
+        cluster = _Cluster(volumes=existing)
+        await cluster.start(project)
+        (spec,) = cluster.created
+        assert [each.name for each in spec.volumes] == [used]
+        assert list(spec.node_selector.values()) == [f"of-{each}" for each in existing]
+    with pytest.raises(ComposeError, match=f"both {old} and {new} exist"):
+        await _Cluster(volumes=[old, new]).start(project)
+    for chosen in (old, new):  # as the error advises
+        cluster = _Cluster(volumes=[old, new])
+        await cluster.start(
+            read(directory, text.replace(f"a: {settings}\n", f"a: {{name: {chosen}}}\n"))
+        )
+        assert cluster.created[0].volumes[0].name == chosen
+
+
+@pytest.mark.parametrize(("start_period_s", "longest_s"), [(600, 1), (0, 30)])
+async def test_a_check_runs_at_its_start_interval_during_the_start_period(
+    monkeypatch: pytest.MonkeyPatch, start_period_s: float, longest_s: float
+) -> None:
+    sleep = AsyncMock()
+    monkeypatch.setattr("asyncio.sleep", sleep)
+    sandbox = Mock(exec=AsyncMock(side_effect=[*20 * [Mock(exit_code=1)], Mock(exit_code=0)]))
+    check = HealthCheck(("a",), 30, 30, 99, start_period_s, 1)
+    await wait_until_healthy(sandbox, Service("web"), check, "")
+    assert max(each.args[0] for each in sleep.call_args_list) == longest_s

@@ -1,4 +1,4 @@
-"""Each property of a sandbox can be set in the command line, in its files, and in the SDK."""
+"""The values of options, their errors, and what a copy of a sandbox inherits."""
 
 import json
 from pathlib import Path
@@ -13,85 +13,9 @@ from prism_cli.sandbox.create import request, spec_file
 from prism_client import AsyncPrism, AsyncSandbox, AsyncSecrets
 from prism_client.aio import options
 from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
-from prism_client.compose.service import PRISM_OPTIONS
 from prism_client.spec_texts import describe_mount, parse_mount
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import inherit
-
-#: Keys of a service in a compose file that have an option of the SDK.
-OF_COMPOSE = {
-    *("env", "cpu", "memory", "processes", "labels", "volumes", "mounts"),  # as Docker calls them
-    *("reserved_cpu", "reserved_memory", "privileged"),
-    *("read_only", "tmpfs", "cap_drop", "cap_add", "no_new_privileges", "ulimits", "shm_size"),
-    *("extra_hosts", "hostname", "stop_grace_period"),
-    *("name", "ttl", "idle_timeout"),  # of the whole project
-    *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
-    *("ready_check", "ready_timeout"),  # services have `healthcheck`
-    "on_idle",  # nothing would start the commands of a stopped service again
-    "stateless",  # services have no start command
-    *("without_memory", "reset"),  # only for a snapshot
-    *("on_node_loss", "repeat_with_network", "node", "near"),  # all services stay on one node
-}
-
-
-def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path: Path) -> None:
-    every: Any = {
-        "cpu": 1,
-        "memory": "1Gi",
-        "disk": "1Gi",
-        "processes": 2,
-        "output_rate": "1Mi",
-        "env": {"A": "1"},
-        "labels": {"a": "b"},
-        "idle_timeout": 1,
-        "on_idle": "stop",
-        "allow_dns": ["a.b:1"],
-        "runtime": "gvisor",
-        "secrets": ["A"],
-        "node_selector": {"a": "b"},
-        "priority": 1,
-        "on_node_loss": "reschedule",
-        "start_command": True,
-        "on_preemption": "requeue",
-        "reserved_cpu": 1,
-        "reserved_memory": "1Gi",
-        "devices": {"a.b/c": 1},
-        "mounts": ["/c:seal"],
-        "downloads": "cache",
-        "privileged": True,
-        "without_memory": True,
-        "node": "worker1",
-        "history": "7d",
-        "history_output": "0",
-        "reset": ["cpu"],
-        "mark_port": 7000,
-        "model": "https://a.b",
-        "repeat_with_network": True,
-        "ready_check": 8000,
-        "ready_timeout": 5,
-        "stateless": True,
-        "read_only": True,
-        "tmpfs": ["/t:size=1m"],
-        "cap_drop": ["ALL"],
-        "cap_add": ["CHOWN"],
-        "no_new_privileges": True,
-        "ulimits": ["nofile=7:9"],
-        "shm_size": "1Mi",
-        "extra_hosts": ["db:10.0.0.5"],
-        "hostname": "front",
-        "stop_grace_period": 40,
-    }
-    spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
-    assert options.make_request("a", {"read_only": "seal"}).spec.seal
-    not_options = ("parent", "default_on_node_loss", "unprotected_reason", "seal")
-    assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - len(not_options)
-    # Its default fits all programs, and nobody has asked for another value.
-    spec.limits.open_files_max = 1
-    assert len(spec.limits.ListFields()) == len(spec.limits.DESCRIPTOR.fields)
-    spec.limits.open_files_max = 0
-    file = tmp_path / "sandbox.json"
-    file.write_text(json.dumps(every | {"image": "a", "ttl": 1, "volumes": ["a:/b"]}))
-    assert request.make_request(**spec_file.read_specs(str(file))[0]).spec == spec
 
 
 @pytest.mark.parametrize("value", [1.5, True, [1]], ids=str)
@@ -129,15 +53,12 @@ def test_each_inherited_option_can_return_to_its_default() -> None:
     assert copy_with({"reset": [*_ORIGINAL]}) == pb.SandboxSpec(limits={})
     with pytest.raises(InvalidArgumentError, match="'tll' is not an inherited option"):
         copy_with({"reset": ["tll"]})
-    flags = request.make_request(network="none", priority=0, on_node_loss="lost", reset=["ttl"])
+    flags = request.make_request(
+        {"network": "none", "priority": 0, "on_node_loss": "lost", "reset": ["ttl"]}
+    )
     copy = inherit(original, flags.spec)
     assert not {"network", "priority", "ttl"} & {field.name for field, _ in copy.ListFields()}
     assert copy.on_node_loss == pb.ON_NODE_LOSS_LOST
-
-
-def test_the_sdk_has_the_options_of_compose_files() -> None:
-    known = options.SandboxOptions.__annotations__.keys()
-    assert known == PRISM_OPTIONS | OF_COMPOSE
 
 
 def test_errors_name_the_options_of_the_sdk() -> None:

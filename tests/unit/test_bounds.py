@@ -19,7 +19,7 @@ from prism_agent.network.parsers.marks import parse_claim
 from prism_agent.runtime.node_files.user_database import find_user
 from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.histories import Histories
-from prism_cli.docker.container import Container
+from prism_cli.docker.provisioning import sandbox_request
 from prism_client.integrations import scores
 from prism_contract.errors import InvalidArgumentError, QueueFullError, StepPendingError
 from prism_control.api.histories import HistoryServicer
@@ -88,13 +88,13 @@ def test_a_copy_does_not_truncate_a_file_without_a_size(monkeypatch: pytest.Monk
 
 def test_a_container_warns_of_aliases_that_do_not_resolve() -> None:
     network = Mock(private="net", id="1")
-    container = Mock(id="id", _reference="", networks={network: [f"a{it}" for it in range(16)]})
+    container = Mock(id="id", reference="", networks={network: [f"a{it}" for it in range(16)]})
     container.name = "web"
     container.settings = Mock(config={"Hostname": ""})
     container.settings.spec = sandbox_pb2.SandboxSpec()
-    container._context.template = sandbox_pb2.CreateSandboxRequest()
-    Container._request(container)
-    container._context.warn.assert_called_once_with("web has too many names: Prism ignores a15, id")
+    container.context.template = sandbox_pb2.CreateSandboxRequest()
+    sandbox_request(container)
+    container.context.warn.assert_called_once_with("web has too many names: Prism ignores a15, id")
 
 
 async def test_scores_that_do_not_fit_are_logged(monkeypatch: pytest.MonkeyPatch) -> None:

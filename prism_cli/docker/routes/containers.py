@@ -259,7 +259,7 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     limits = read_limits(body)
     policy = read_restart_policy(body)
     warnings = check_unread(body)
-    if settings.is_auto_removed and policy[0] != "no":
+    if settings.is_auto_removed and policy.name != "no":
         raise DockerError(409, "Restart policy cannot be updated because AutoRemove is enabled")
     if container.box is None and container.is_starting and limits.ByteSize():
         raise DockerError(409, f"container {container.id} is starting: update it afterwards")

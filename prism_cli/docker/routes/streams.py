@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker import start_errors
 from prism_cli.docker.box import Box
-from prism_cli.docker.container import EXIT_LOST, Container, window
+from prism_cli.docker.container import Container, window
 from prism_cli.docker.engine import Engine, Exec, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.output import (
@@ -25,6 +25,7 @@ from prism_cli.docker.output import (
     to_lines,
 )
 from prism_cli.docker.settings import check_unread, to_variables
+from prism_cli.docker.state import EXIT_LOST
 from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError, SandboxRestoredError

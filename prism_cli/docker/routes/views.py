@@ -65,7 +65,7 @@ def inspect(container: Container, execs: list[str]) -> dict[str, Any]:
     for each in container.ports:
         binding = {"HostIp": each.host, "HostPort": str(each.host_port)}
         ports[f"{each.port}/tcp"] = [*(ports.get(f"{each.port}/tcp") or ()), binding]
-    policy, retries = settings.restart_policy
+    policy = settings.restart_policy
     config = blanks.CONFIG | settings.config
     config["Hostname"] = config["Hostname"] or container.id[:12]
     if not config["StopSignal"]:
@@ -101,7 +101,7 @@ def inspect(container: Container, execs: list[str]) -> dict[str, Any]:
         "HostConfig": {
             **blanks.HOST_CONFIG,
             **settings.host_config,
-            "RestartPolicy": {"Name": policy, "MaximumRetryCount": retries},
+            "RestartPolicy": {"Name": policy.name, "MaximumRetryCount": policy.retries},
             "LogConfig": settings.log_config,
         },
         "Mounts": _mounts(container),

@@ -8,9 +8,10 @@ from prism.volume.v1 import volume_pb2 as pb
 
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
-from prism_cli.docker.settings import volume_name
+from prism_cli.docker.settings import check_volume_name
 from prism_cli.docker.values import NAME, Fields, Filters, format_time, new_id
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
+from prism_client.containers.volumes import volume_name
 from prism_contract.errors import NotFoundError, WrongStateError
 from prism_contract.image_names import is_cache_volume
 
@@ -46,7 +47,7 @@ async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb
     try:
         return await _get(engine, name)
     except DockerError:
-        await AsyncVolumes(engine.connection).create(volume_name(name))
+        await AsyncVolumes(engine.connection).create(check_volume_name(name))
     engine.volumes[volume_name(name)] = name, labels
     engine.events.add("volume", "create", name, {"driver": "local"})
     volume = await _get(engine, name)

@@ -1,7 +1,7 @@
 """`prismctl create`."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import typer
 
@@ -19,7 +19,9 @@ from prism_cli.sandbox.create.start import (
 )
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
-from prism_client.aio.options import reset_fields
+
+#: The options that apply to all services of a compose file.
+_PROJECT_FLAGS: Final = ("labels", "ttl", "idle_timeout", "history")
 
 
 @command(
@@ -91,17 +93,18 @@ def create(
         raise typer.BadParameter(f"the argument NAME is {name!r} already", param_hint="'--name'")
     if profile and compose is None:
         raise typer.BadParameter("needs --compose", param_hint="'--profile'")
-    given |= {"name": name or name_option or "", "args": argv}
+    chosen = flags.read_flags(given) | {"name": name or name_option or ""}
     gang = {"all_or_nothing": all_or_nothing, "spread": spread or ""}
-    others = {"count": count, "snapshot": snapshot, **gang}
+    others = {"args": argv, "count": count, "snapshot": snapshot, **gang}
     if compose is not None:
         _create_services(
-            settings, compose, profile or [], given, {**others, "file": file, "no_wait": not wait}
+            settings, compose, profile or [], chosen, {**others, "file": file, "no_wait": not wait}
         )
     elif file is not None:
-        _create_from_file(settings, file, wait, {**given, **others})
+        _create_from_file(settings, file, wait, {**chosen, **others})
     else:
-        _create(settings, given, snapshot, count, gang, wait)
+        start = {"start_command": argv} if argv else {}
+        _create(settings, chosen | start, snapshot, count, gang, wait)
 
 
 def _create_services(
@@ -114,22 +117,22 @@ def _create_services(
     """Create the services of a compose file. `others` are options that cannot be used with it."""
     from prism_cli.sandbox.create.compose import create_services
 
-    shared = {key: given.pop(key) for key in ("name", "label", "ttl", "idle_timeout", "history")}
+    name = given.pop("name")
+    shared: Any = {key: given.pop(key) for key in _PROJECT_FLAGS if key in given}
     reject_options_with_file({**given, **others}, "--compose")
-    create_services(settings, compose, profiles, **shared)
+    make_request(shared)  # checks the values, and names their flags in errors
+    create_services(settings, compose, profiles, name, shared)
 
 
 def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str, Any]) -> None:
     """Create the sandboxes of a file. `given` are the other options; most cannot be used."""
     from prism_cli.sandbox.create.spec_file import read_specs
 
-    waits_for_node = given.pop("wait_for_node")
+    waits_for_node = given.pop("wait_for_node", False)
     reject_options_with_file(given)
     specs = read_specs(file)
     snapshots = [spec.pop("snapshot", "") for spec in specs]
-    for spec in specs:  # unlike a flag, a key can say "false"
-        spec["reset"] = reset_fields(spec)
-    requests = [make_request(**spec, wait_for_node=waits_for_node) for spec in specs]
+    requests = [make_request({**spec, "wait_for_node": waits_for_node}) for spec in specs]
     if any(snapshots):
         start_from_snapshots(settings, zip(requests, snapshots, strict=True))
     create_many(settings, requests, wait)
@@ -144,7 +147,7 @@ def _create(
     wait: bool,
 ) -> None:
     """Create one sandbox, or `count` identical ones; `gang` has the options for their placement."""
-    request = make_request(**given)
+    request = make_request(given)
     if snapshot is not None:
         apply_snapshot_option(settings, request, snapshot)
     if count is None:

@@ -9,7 +9,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_each
-from prism_cli.terminal.quantities import parse_pairs
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import SandboxOptions
@@ -24,12 +23,8 @@ def create_services(
     settings: Settings,
     file: Path,
     profiles: Sequence[str],
-    *,
     name: str,
-    label: list[str] | None,
-    ttl: float | None,
-    idle_timeout: float | None,
-    history: float | None,
+    options: SandboxOptions,
 ) -> None:
     """Create the services of a compose file, and write the names of their sandboxes.
 
@@ -38,22 +33,12 @@ def create_services(
         file: The compose file, or its directory.
         profiles: The chosen profiles.
         name: The name of the compose project. If empty, the name in the file is used.
-        label: Labels for all sandboxes, as KEY=VALUE.
-        ttl: Seconds until they are removed.
-        idle_timeout: Seconds without a command until they are removed.
-        history: Seconds for which their histories are kept.
+        options: The options of all sandboxes.
     """
     project = read_project(file, name=name, profiles=profiles)
     refuse_writable_binds(project, "prismctl ends while the services run")
     for warning in project.warnings:
         print_message(f"warning: {warning}")
-    options: SandboxOptions = {"labels": parse_pairs(label, "--label", "team=search")}
-    if ttl is not None:
-        options["ttl"] = ttl
-    if idle_timeout is not None:
-        options["idle_timeout"] = idle_timeout
-    if history is not None:
-        options["history"] = history
     with Client(settings.client_config()) as client:
         created = run(_start(client.connection, project, options))
         names = list(map(client.connection.name_of, created))
@@ -68,12 +53,14 @@ async def _start(
     connection: Connection, project: Project, options: SandboxOptions
 ) -> list[pb.Sandbox]:
     started = await start_project(connection, project, options, _show)
-    return [await _get(connection, each.id) for each in started.values()]
+    return [await _get(connection, each.region, each.id) for each in started.values()]
 
 
-async def _get(connection: Connection, sandbox_id: str) -> pb.Sandbox:
+async def _get(connection: Connection, region: str, sandbox_id: str) -> pb.Sandbox:
+    connection = connection.in_region(region) if region else connection
     request = pb.GetSandboxRequest(sandbox=sandbox_id)
     sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    sandbox.region = sandbox.region or region
     return sandbox
 
 

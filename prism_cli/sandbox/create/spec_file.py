@@ -8,17 +8,18 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
-from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, Literal, get_args, get_origin
+from typing import Any, Final
 
 import typer
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.create.flags import FLAGS, Flag
+from prism_cli.sandbox.create.flags import read_paths
 from prism_cli.terminal import quantities
+from prism_client.options.kinds import Shape
+from prism_client.options.table import OPTIONS, Option
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 from prism_formats.archive import links
 
 #: Three times the size of a file with 100,000 sandboxes and their labels.
@@ -26,7 +27,7 @@ _FILE_BYTES_MAX: Final = 64 * 2**20
 
 
 def read_specs(path: str) -> list[dict[str, Any]]:
-    """Return the arguments of `make_request` for each sandbox that a file describes.
+    """Return the options of each sandbox that a file describes.
 
     The key `snapshot` is added for a sandbox that starts from a snapshot.
 
@@ -185,7 +186,7 @@ def _yaml_entry(loader: Any, node: Any, path: str) -> _Entry:
 
 
 def _arguments_of(entry: _Entry) -> dict[str, Any]:
-    """Check the values of an entry, and return them as arguments of `make_request`."""
+    """Check the values of an entry, and return them as options."""
     arguments: dict[str, Any] = {}
     for key, value in entry.values.items():
         location = entry.locations[key]
@@ -195,11 +196,16 @@ def _arguments_of(entry: _Entry) -> dict[str, Any]:
             raise _usage_error(f"{location}: unknown key {shorten(key)}{hint}")
         if value is None:
             continue
-        argument, read = _KEYS[key]
         try:
-            arguments[argument] = read(value)
+            arguments[key] = _READERS[_KEYS[key]](value)
+            if key in OPTIONS:
+                _check(OPTIONS[key], arguments[key])
         except typer.BadParameter as error:
             raise _usage_error(f"{location}: {key}: {error.message}") from None
+    if args := arguments.pop("args", None):
+        arguments["start_command"] = args
+    elif not arguments.get("start_command") and arguments.get("stateless") is False:
+        del arguments["stateless"]  # like a missing flag, it needs no start command
     if arguments.get("snapshot") == "":
         raise _usage_error(f"{entry.locations['snapshot']}: snapshot: is empty")
     if "snapshot" in arguments and "image" in arguments:
@@ -209,35 +215,43 @@ def _arguments_of(entry: _Entry) -> dict[str, Any]:
     return arguments
 
 
+def _check(option: Option, value: Any) -> None:
+    """Check a value here, where its line is known. As in a flag, 0 does not select the default."""
+    if value == 0 and (limits := option.kind.limits):
+        raise typer.BadParameter(f"'0' is out of range: {limits[0]} to {limits[1]}")
+    try:
+        option.parse(value)
+    except InvalidArgumentError as error:
+        raise typer.BadParameter(option.problem(error)) from None
+
+
 def _text(value: Any) -> str:
     if not isinstance(value, str):
         raise typer.BadParameter(f"{shorten(str(value))} is not text; put it in quotes")
     return value
 
 
-def _quantity(parse: Callable[[str], Any]) -> Callable[[Any], Any]:
-    def read(value: Any) -> Any:
-        if isinstance(value, bool) or not isinstance(value, str | int | float):
-            raise typer.BadParameter(f"{shorten(str(value))} is not a quantity")
-        return parse(str(value))
-
-    return read
+def _quantity(value: Any) -> str:
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise typer.BadParameter(f"{shorten(str(value))} is not a quantity")
+    return str(value)
 
 
-def _integer(value: Any, least: int, most: int) -> int:
-    if isinstance(value, bool) or not isinstance(value, int):
+def _integer(value: Any) -> int:
+    if type(value) is not int:
         raise typer.BadParameter(f"{shorten(str(value))} is not an integer")
-    if not least <= value <= most:
-        raise typer.BadParameter(f"{shorten(str(value))} is out of range: {least} to {most}")
     return value
 
 
-def _ports(value: Any) -> list[int]:
-    if not isinstance(value, list) or not all(
-        type(item) is int and 1 <= item <= 65_535 for item in value
-    ):
-        raise typer.BadParameter("is not a list of ports")
-    return value
+def _integers(value: Any) -> list[int]:
+    if not isinstance(value, list):
+        raise typer.BadParameter("is not a list of integers")
+    return list(map(_integer, value))
+
+
+def _counts(value: Any) -> dict[str, int]:
+    pairs = _pairs(value).items()
+    return {key: _integer(parse_integer(it) if is_integer(it) else it) for key, it in pairs}
 
 
 def _pairs(value: Any) -> dict[str, str]:
@@ -261,42 +275,21 @@ def _flag(value: Any) -> bool:
     return value
 
 
-def _choice(*words: str) -> Callable[[Any], str]:
-    def read(value: Any) -> str:
-        if value not in words:
-            raise typer.BadParameter(f"{shorten(str(value))} is not one of {', '.join(words)}")
-        return str(value)
-
-    return read
-
-
-def _reader(flag: Flag) -> Callable[[Any], Any]:
-    """Return the function that checks the value of a flag in a file."""
-    kind, option = get_args(flag.annotation)
-    if type(None) in get_args(kind):
-        kind = get_args(kind)[0]
-    if option.parser is not None:
-        return _quantity(option.parser)
-    if get_origin(kind) is Literal:
-        return _choice(*get_args(kind))
-    if kind is int:
-        return partial(_integer, least=option.min, most=option.max)
-    field = attrgetter(flag.field)(pb.CreateSandboxRequest())
-    if kind == list[str] and isinstance(field, Mapping):
-        return _pairs
-    return _READER_OF_TYPE[kind]
-
-
-_READER_OF_TYPE: Final[dict[object, Callable[[Any], Any]]] = {
-    str: _text,
-    bool: _flag,
-    list[str]: _texts,
-    list[int]: _ports,
+_READERS: Final[dict[Shape, Callable[[Any], Any]]] = {
+    Shape.SWITCH: _flag,
+    Shape.TEXT: _text,
+    Shape.QUANTITY: _quantity,
+    Shape.NUMBER: _integer,
+    Shape.TEXTS: _texts,
+    Shape.NUMBERS: _integers,
+    Shape.PAIRS: _pairs,
+    Shape.COUNTS: _counts,
+    Shape.PATHS: lambda value: read_paths(_texts(value), OPTIONS["volumes"]),
 }
-#: The keys of the file, each with its argument of `make_request` and the check of its value.
-_KEYS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
-    "name": ("name", _text),
-    "snapshot": ("snapshot", _text),
-    "args": ("args", _texts),
-    **{flag.plural or flag.name: (flag.name, _reader(flag)) for flag in FLAGS if flag.in_files},
+#: The keys of the file, each with the shape of its value.
+_KEYS: Final = {
+    "name": Shape.TEXT,
+    "snapshot": Shape.TEXT,
+    "args": Shape.TEXTS,
+    **{name: option.kind.shape for name, option in OPTIONS.items() if option.in_files},
 }

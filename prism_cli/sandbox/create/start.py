@@ -12,7 +12,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_cli.project.views import describe_quota
-from prism_cli.sandbox.create.flags import FLAGS
 from prism_cli.sandbox.create.request import create_sandbox
 from prism_cli.sandbox.results import (
     send_all,
@@ -41,6 +40,7 @@ from prism_client.aio.watching import (
 )
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import may_have_had_effect
+from prism_client.options.table import OPTIONS
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
@@ -191,13 +191,12 @@ def reject_options_with_file(given: Mapping[str, Any], with_option: str = "-f") 
     Raises:
         BadParameter: Such an option was given.
     """
-    defaults = {flag.name: flag.default for flag in FLAGS}
     for name, value in given.items():
-        if value is not False and value not in (None, "", [], (), defaults.get(name)):
-            flag = "ARG" if name == "args" else "--" + name.replace("_", "-")
+        if value and (name, value) != ("image", "host"):
+            flag = OPTIONS[name].flag if name in OPTIONS else "--" + name.replace("_", "-")
             raise typer.BadParameter(
                 f"cannot be combined with {with_option}, whose file describes the sandboxes",
-                param_hint=f"'{flag}'",
+                param_hint="'ARG'" if name == "args" else f"'{flag}'",
             )
 
 

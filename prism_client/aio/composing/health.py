@@ -12,7 +12,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.results import ExecTimeoutError, LeaseExpiredError, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.compose.model import HealthCheck, Service
+from prism_client.compose.model import Service
+from prism_client.containers.health import HealthCheck, merge_checks
 from prism_client.errors import ClientError
 from prism_contract.keep_alive import only_keeps_alive
 
@@ -38,26 +39,10 @@ async def read_image(connection: Connection, image: str) -> dict[str, Any]:
     return dict(json.loads(found.config_json or "{}").get("config") or {})
 
 
-def merge_check(settings: dict[str, Any], given: HealthCheck | None) -> HealthCheck | None:
-    """Return the health check of a service; None if it has none.
-
-    As in Docker, each value that the compose file omits comes from the settings of the image.
-    """
-    given = given or HealthCheck()
-    image = settings.get("Healthcheck") or {}
-    kind, *arguments = image.get("Test") or ["NONE"]
-    command = given.command
-    if command is None and kind in ("CMD", "CMD-SHELL"):
-        command = arguments if kind == "CMD" else " ".join(arguments)
-    if not command:
-        return None
-    return HealthCheck(
-        command,
-        given.interval_s or (image.get("Interval") or 30e9) / 1e9,
-        given.timeout_s or (image.get("Timeout") or 30e9) / 1e9,
-        given.retries or image.get("Retries") or 3,
-        given.start_period_s or (image.get("StartPeriod") or 0) / 1e9,
-    )
+def find_check(settings: dict[str, Any], service: Service) -> HealthCheck | None:
+    """Return the health check of a service whose image has these settings; None if it has none."""
+    merged = merge_checks(settings.get("Healthcheck") or {}, service.healthcheck)
+    return HealthCheck.of({**settings, "Healthcheck": merged})
 
 
 async def wait_until_healthy(
@@ -81,7 +66,7 @@ async def wait_until_healthy(
     for attempt in itertools.count(1):
         try:
             result = await sandbox.exec(
-                check.command or "true",
+                check.argv,
                 cwd=service.working_dir,
                 user=service.user,
                 timeout=max(1, check.timeout_s),
@@ -105,7 +90,8 @@ async def wait_until_healthy(
                 f"{describe_failure(result)}",
                 reason="UNHEALTHY",
             )
-        await asyncio.sleep(min(delay_s, max(check.interval_s, _FIRST_CHECK_DELAY_S)))
+        interval_s = check.delay_s(is_starting=loop.time() - start_s < check.start_period_s)
+        await asyncio.sleep(min(delay_s, max(interval_s, _FIRST_CHECK_DELAY_S)))
         delay_s *= 1.5
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from prism_client.compose.model import Restart
+from prism_client.containers.commands import RestartPolicy
 
 #: A stop sends SIGTERM to all processes. The shell runs its trap after the command has ended.
 #: The prefix keeps the variables of the loop apart from those of the service.
@@ -22,7 +22,7 @@ while :; do
 done"""
 
 
-def with_restarts(argv: Sequence[str], restart: Restart, env: Sequence[str]) -> list[str]:
+def with_restarts(argv: Sequence[str], restart: RestartPolicy, env: Sequence[str]) -> list[str]:
     """Return a command that runs `argv` as often as a policy says.
 
     Args:
@@ -32,7 +32,8 @@ def with_restarts(argv: Sequence[str], restart: Restart, env: Sequence[str]) -> 
     """
     unusual = [each for each in env if not _is_shell_name(each.partition("=")[0])]
     command = ["env", "--", *unusual, *argv] if unusual else argv
-    policy = [str(int(restart.is_always)), str(restart.count_max or -1)]
+    restarts_max = -1 if restart.restarts_max is None else restart.restarts_max
+    policy = [str(int(restart.is_always)), str(restarts_max)]
     return ["sh", "-c", _SCRIPT, "sh", *policy, *command]
 
 

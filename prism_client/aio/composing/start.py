@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -18,7 +19,7 @@ from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.files import copy_files, make_working_directory
 from prism_client.aio.composing.health import (
     check_command,
-    merge_check,
+    find_check,
     read_image,
     wait_until_completed,
     wait_until_healthy,
@@ -36,6 +37,7 @@ from prism_client.aio.options import (
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compose.model import ComposeError, Condition, Project, Service
+from prism_client.containers.commands import merge_command
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import (
@@ -132,17 +134,6 @@ def _reserved_memory(limits: pb.Limits) -> int:
     return limits.reserved_memory_bytes or limit_bytes // RESERVED_MEMORY_DIVISOR
 
 
-def _command_of(service: Service, settings: dict[str, Any]) -> list[str]:
-    """Return the command of a service, as Docker combines it with the settings of the image."""
-    command = service.command
-    entrypoint = service.entrypoint
-    if entrypoint is None:
-        entrypoint = settings.get("Entrypoint") or []
-        if command is None:
-            command = settings.get("Cmd")
-    return [*entrypoint, *(command or [])]
-
-
 class _Start:
     """A project that is being started."""
 
@@ -162,6 +153,10 @@ class _Start:
         self._on_create = on_create
         self._on_binds = on_binds
         self.sandboxes: dict[str, AsyncSandbox] = {}
+        #: The connection to the region of each service's sandbox.
+        self._connections: dict[str, Connection] = {}
+        #: The volumes that exist under their old names; see `Project.old_volume_names`.
+        self._old_volumes: dict[str, str] = {}
         #: Image of each service that was built.
         self._built: dict[str, str] = {}
         #: Id of the node that has the project's volumes. Empty if there are none.
@@ -197,21 +192,37 @@ class _Start:
             PROJECT_LABEL: self._project.name,
             SERVICE_LABEL: service.name,
         }
+        volumes = options.get("volumes", {})
+        options["volumes"] = {self._old_volumes.get(key, key): it for key, it in volumes.items()}
         if self._node_id and not options.get("near"):
             selector = options.get("node_selector", {})
             options["node_selector"] = {**selector, NODE_LABEL: self._node_id}
         return options
 
     async def find_volumes(self) -> None:
-        """Choose the node that has the volumes of the project, if they exist already."""
-        for service in self._project.services:
-            for name in service.options.get("volumes", {}):
-                with suppress(NotFoundError):
-                    self._node_id = self._node_id or await self._node_of_volume(name)
+        """Find the volumes of the project that exist already, and choose their node."""
+        names = (name for it in self._project.services for name in it.options.get("volumes", {}))
+        for name in dict.fromkeys(names):
+            node_id = await self._node_of_volume(name)
+            old_name = self._project.old_volume_names.get(name)
+            if old_name and (old_node_id := await self._node_of_volume(old_name)) is not None:
+                if node_id is not None:
+                    raise ComposeError(
+                        f"volumes: both {old_name} and {name} exist, and each can have the files "
+                        f"of this volume. Choose one in the file with `name: {old_name}` or "
+                        f"`name: {name}`, or remove the other with `prismctl volume rm`"
+                    )
+                self._old_volumes[name] = old_name
+                node_id = old_node_id
+            self._node_id = self._node_id or node_id or ""
 
-    async def _node_of_volume(self, name: str) -> str:
+    async def _node_of_volume(self, name: str) -> str | None:
+        """Return the id of a volume's node: empty if it has none, None if there is no volume."""
         request = volume_pb2.GetVolumeRequest(name=name)
-        volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+        try:
+            volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+        except NotFoundError:
+            return None
         return str(volume.node_id)
 
     async def build(self, service: Service) -> None:
@@ -272,24 +283,26 @@ class _Start:
         timeout_s = start_timeout_s(options)
         created = await start_sandbox(self._connection, request, timeout_s, self._on_create)
         sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
+        connection = self._connections[service.name] = self._connection.to(created[1])
         if service.architecture:
             await self._check_architecture(service, created[1].node_id)
         if self._on_binds is not None and service.writable_binds:
             bound = {each.target for each in service.writable_binds}
             others = tuple(each for each in service.files if each.target not in bound)
-            await copy_files(created[0], sandbox, replace(service, files=others))
+            await copy_files(connection, sandbox, replace(service, files=others))
             binds = ServiceBinds(*created, service)
             await binds.push()
             self._on_binds(binds)
         else:
-            await copy_files(created[0], sandbox, service)
-        await make_working_directory(created[0], sandbox, service)
+            await copy_files(connection, sandbox, service)
+        await make_working_directory(connection, sandbox, service)
         if request.spec.seal or any(mount.seal for mount in request.spec.mounts):
             await sandbox.restart()
 
     async def _check_architecture(self, service: Service, node_id: str) -> None:
         request = node_pb2.GetNodeRequest(node=node_id)
-        node = await self._connection.call(lambda stubs: stubs.nodes.GetNode, request)
+        connection = self._connections[service.name]
+        node = await connection.call(lambda stubs: stubs.nodes.GetNode, request)
         if node.architecture != service.architecture:
             raise ComposeError(
                 f"services.{service.name}.platform: {service.architecture} is not supported: the "
@@ -299,20 +312,22 @@ class _Start:
     async def run(self, service: Service, waits_for_quiet: bool) -> None:
         """Start the command of a service after its dependencies, and wait until it is healthy."""
         sandbox = self.sandboxes[service.name]
+        connection = self._connections[service.name]
         for name, condition in service.depends_on.items():
             await self._wait_for(service, name, condition)
         settings: dict[str, Any] = {}
         if service.image != "host":
             image = self._built.get(service.name, service.image)
-            settings = await read_image(self._connection, image)
-        argv = _command_of(service, settings)
+            settings = await read_image(connection, image)
+        entrypoint, command = merge_command(settings, service.entrypoint, service.command)
+        argv = [*entrypoint, *command]
         self._exec_ids[service.name] = await self._start_command(service, sandbox, argv, settings)
         self._started[service.name].set()
         conditions = {each.depends_on.get(service.name) for each in self._project.services}
         if "service_completed_successfully" in conditions and "service_healthy" not in conditions:
             # A job, such as a migration, may have the image of a server and never pass its check.
             return
-        if check := merge_check(settings, service.healthcheck):
+        if check := find_check(settings, service):
             exec_id = self._exec_ids[service.name]
             await wait_until_healthy(sandbox, service, check, exec_id)
             self._healthy[service.name].set()
@@ -321,7 +336,7 @@ class _Start:
                 f"services.{service.name}.healthcheck: is missing, and another service waits for it"
             )
         elif waits_for_quiet:
-            await wait_until_quiet(self._connection, sandbox, argv)
+            await wait_until_quiet(connection, sandbox, argv)
 
     async def _wait_for(self, service: Service, name: str, condition: Condition) -> None:
         await self._started[name].wait()
@@ -329,7 +344,7 @@ class _Start:
             await self._healthy[name].wait()
         elif condition == "service_completed_successfully":
             other = next(each for each in self._project.services if each.name == name)
-            if other.restart is not None and other.restart.is_always:
+            if other.restart.is_always:
                 raise ComposeError(
                     f"services.{name}.restart: it never ends, but {service.name} waits for that"
                 )
@@ -356,10 +371,10 @@ class _Start:
             terminal=pb.WindowSize(rows=24, columns=80) if service.has_terminal else None,
             omit_from_logs=not service.is_logged,
         )
-        if service.restart is not None:
+        if service.restart.name != "no":
             request.listed_argv[:] = argv
             request.argv[:] = with_restarts(argv, service.restart, settings.get("Env") or ())
-        stream = ExecStream(self._connection, sandbox.id, request)
+        stream = ExecStream(self._connections[service.name], sandbox.id, request)
         await stream.open()
         stream.close()
         return stream.exec_id
@@ -371,5 +386,9 @@ class _Start:
 
     async def delete(self) -> None:
         """Delete all sandboxes. Errors are ignored, so that they do not hide the original error."""
-        with suppress(PrismError):
-            await delete_all(self._connection, [each.id for each in self.sandboxes.values()])
+        ids = defaultdict[Connection, list[str]](list)
+        for name, sandbox in self.sandboxes.items():
+            ids[self._connections[name]].append(sandbox.id)
+        for connection, sandbox_ids in ids.items():
+            with suppress(PrismError):
+                await delete_all(connection, sandbox_ids)

@@ -38,8 +38,8 @@ from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
 from prism_client.aio.options import history_option
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name
-from prism_client.compose.service import GPU
 from prism_client.compose.variables import read_limited
+from prism_client.containers.host_config import GPU
 from prism_client.integrations.harbor.commands import run_command
 from prism_client.integrations.harbor.faults import Faults, raise_swallowed_cancellation
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options

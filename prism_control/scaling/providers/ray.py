@@ -20,7 +20,8 @@ from typing import Any, Final
 
 import httpx2
 
-from prism_contract.numerals import parse_integer
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.quantities import parse_bytes
 from prism_control.scaling import agent_job
 
 _ADDRESS: Final = "RAY_API_SERVER_ADDRESS"
@@ -114,17 +115,10 @@ def _resources(options: Mapping[str, str]) -> dict[str, Any]:
         if key in options:
             text = options[key]
             try:
-                resources[parameter] = _bytes(text) if key == "memory" else json.loads(text)
-            except ValueError:
+                resources[parameter] = parse_bytes(text) if key == "memory" else json.loads(text)
+            except (ValueError, InvalidArgumentError):
                 raise SystemExit(f"the option `{key}` is not valid: {text}") from None
     return resources
-
-
-def _bytes(text: str) -> int:
-    """Return the number of bytes that a text such as 64Gi stands for."""
-    number = text[:-2]
-    unit = text[-2:]
-    return parse_integer(number) << 10 * (("Ki", "Mi", "Gi", "Ti").index(unit) + 1)
 
 
 def _start(given: Mapping[str, Any]) -> None:

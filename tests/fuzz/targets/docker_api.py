@@ -94,7 +94,7 @@ def run(data: bytes) -> None:
     with (
         # An input must not create directories or open ports on this machine.
         patch.object(LocalTree, "create", lambda _: None),
-        patch("prism_cli.docker.container._listen", lambda _: _Client()),
+        patch("prism_cli.docker.container.listen", lambda _: _Client()),
         warnings.catch_warnings(action="ignore"),  # `re` warns about some filters
     ):
         asyncio.run(_run(data))

@@ -4,8 +4,7 @@ import contextlib
 import math
 import re
 
-from prism_client import quantities
-from prism_contract import numerals
+from prism_contract import numerals, quantities
 from prism_contract.errors import InvalidArgumentError
 
 _PARSERS = (

@@ -7,6 +7,7 @@ import pytest
 
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.main import command
+from prism_agent.node.settings import parse_size
 from prism_daemon_base import settings
 from tests import needs
 
@@ -70,3 +71,10 @@ def test_probe_prints_a_line_of_json_for_each_runtime(
     assert line["name"] == "fake"
     assert line["ready"] is True
     assert status == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "size"), [("1.5Gi", 3 << 29), ("2GB", 2 * 10**9), ("64Mi", 1 << 26)]
+)
+def test_sizes_are_written_as_for_a_sandbox(text: str, size: int) -> None:
+    assert parse_size(text, "--memory", 1 << 24) == size

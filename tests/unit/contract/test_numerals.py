@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 import pytest
 
-from prism_client.quantities import parse_bytes, parse_cpu, parse_duration, parse_priority
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.numerals import parse_decimal, parse_integer
+from prism_contract.quantities import parse_bytes, parse_cpu, parse_duration, parse_priority
 from prism_daemon_base.settings import IntegerRange
 
 _ODD = (

@@ -58,7 +58,7 @@ def test_the_order_is_option_variable_original_project(
 ) -> None:
     monkeypatch.setenv("PRISM_ON_NODE_LOSS", variable)
     options: Any = {"on_node_loss": option} if option else {}
-    for request in (make_request("host", options), flags.make_request(**options)):
+    for request in (make_request("host", options), flags.make_request(options)):
         spec = stored(cluster(restores=restores), request, original)
         assert spec.on_node_loss == expected
         assert spec.HasField("history") == (expected == RESTORE)
