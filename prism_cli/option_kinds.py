@@ -19,11 +19,6 @@ def size_option(flag: str, text: str) -> Any:
     return typer.Option(flag, metavar="SIZE", parser=quantities.parse_bytes, help=text)
 
 
-def cpu_option(flag: str, text: str) -> Any:
-    """Return an option for millicores."""
-    return typer.Option(flag, metavar="CPU", parser=quantities.parse_cpu, help=text)
-
-
 def node_option(text: str) -> Any:
     """Return the option --node."""
     return typer.Option("--node", metavar="NODE", help=text, autocompletion=complete_node)

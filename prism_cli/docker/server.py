@@ -33,6 +33,7 @@ from prism_cli.sandbox.create.request import make_request
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
+from prism_client.options.table import BUILD_OPTIONS
 
 #: Variables that make common clients work with the engine. BuildKit is off because Prism has its
 #: own builder. Ryuk, the cleanup container of Testcontainers, is off because it mounts the socket,
@@ -47,11 +48,6 @@ _VARIABLES: Final = {
 #: Variables that are removed, because they would send a client to another daemon, or make it expect
 #: TLS.
 _REMOVED_VARIABLES: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
-#: The options that apply to builds too.
-_BUILD_OPTIONS: Final[tuple[str, ...]] = (
-    *("cpu", "memory", "disk", "node_selector", "runtime", "priority"),
-    *("allow", "allow_dns", "downloads"),
-)
 #: Limits the number of concurrent builds. It is high, so that the slow download or clone of one
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
@@ -77,7 +73,7 @@ async def run_engine(
         argv: The program.
     """
     template = make_request(options)
-    build_options = {name: options[name] for name in _BUILD_OPTIONS if name in options}
+    build_options = {name: options[name] for name in BUILD_OPTIONS if name in options}
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
     connection = Connection(settings.client_config())
     try:

@@ -12,7 +12,7 @@ from prism_cli.image.views import name_of
 from prism_cli.not_recorded import check_recording
 from prism_cli.option_kinds import time_option
 from prism_cli.sandbox.create import flags
-from prism_cli.sandbox.create.request import make_request
+from prism_cli.sandbox.create.request import spec_of
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
 from prism_client.aio.building.build import BuildOptions, build_image
@@ -96,7 +96,7 @@ def build(
         sys.stderr.flush()
 
     sandbox_options: Any = flags.read_flags(given)
-    request = make_request(sandbox_options)  # checks the values, and names their flags in errors
+    spec = spec_of(sandbox_options)  # checks the values, and names their flags in errors
     build_options: BuildOptions = {
         "dockerfile": file or directory / "Dockerfile",
         "target": target,
@@ -108,7 +108,7 @@ def build(
     }
     with Client(settings.client_config()) as client:
         built = run(build_image(client.connection, directory, tag, build_options, sandbox_options))
-        check_recording(client, request.spec.downloads)
+        check_recording(client, spec.downloads)
     write_change(settings.format, built, name_of(built))
 
 

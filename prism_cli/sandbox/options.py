@@ -1,18 +1,14 @@
 """The arguments and options that the commands of `prismctl sandbox` share."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
 import typer
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.completion import (
     complete_sandbox,
     complete_snapshot,
 )
-from prism_client.spec_texts import parse_network
-from prism_contract.errors import InvalidArgumentError
 
 #: A larger count is probably a typo. The largest cluster that was measured had fewer sandboxes.
 COUNT_MAX: Final = 100_000
@@ -115,24 +111,6 @@ Selector = Annotated[
         help="Only sandboxes with all of these labels; repeatable.",
     ),
 ]
-Allow = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--allow",
-        metavar="IP[/BITS][:PORTS][/tcp|/udp]",
-        help="Allow connections to these addresses, such as 203.0.113.0/24:443 or "
-        "[2001:db8::/32]:443; repeatable.",
-    ),
-]
-AllowDns = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--allow-dns",
-        metavar="NAME[:PORTS][/tcp|/udp]",
-        help="Allow connections to this name, such as example.org or *.example.org:443; "
-        "repeatable.",
-    ),
-]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]
 AllRegions = Annotated[
     bool,
@@ -148,16 +126,3 @@ Stale = Annotated[
         "without a leader.",
     ),
 ]
-
-
-def make_network(allow: Sequence[str] | None, allow_dns: Sequence[str] | None) -> pb.Network:
-    """Return the network that has the rules of --allow and --allow-dns.
-
-    Raises:
-        BadParameter: A rule is invalid. The message names its option.
-    """
-    try:
-        return parse_network(allow or (), allow_dns or ())
-    except InvalidArgumentError as error:
-        flag = f"--{error.field.replace('_', '-')}"
-        raise typer.BadParameter(error.message, param_hint=f"'{flag}'") from None

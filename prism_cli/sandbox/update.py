@@ -1,43 +1,21 @@
 """`prismctl sandbox update` and `allow`."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_cli.command import command
+from prism_cli.command import command, takes_options
 from prism_cli.global_options import nothing_to_change
-from prism_cli.option_kinds import cpu_option, size_option
+from prism_cli.sandbox.create import flags
+from prism_cli.sandbox.create.request import spec_of
 from prism_cli.sandbox.lifecycle import change_each
-from prism_cli.sandbox.options import Allow, AllowDns, Name, Names, make_network
+from prism_cli.sandbox.options import Name, Names
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_client.spec_texts import parse_rules
 from prism_contract.errors import InvalidArgumentError
 
-_Cpu = Annotated[int | None, cpu_option("--cpu", "CPU limit in cores, such as 2 or 500m.")]
-_Memory = Annotated[int | None, size_option("--memory", "Memory limit, such as 1Gi.")]
-_ReservedCpu = Annotated[
-    int | None,
-    cpu_option(
-        "--reserved-cpu",
-        "CPU time guaranteed to the sandbox on a busy node, such as 500m; 1m releases it.",
-    ),
-]
-_ReservedMemory = Annotated[
-    int | None,
-    size_option("--reserved-memory", "Memory reserved for the sandbox, such as 512Mi."),
-]
-_Disk = Annotated[
-    int | None,
-    size_option("--disk", "Limit for the files of the sandbox, such as 20Gi. It can only grow."),
-]
-_Processes = Annotated[
-    int | None,
-    typer.Option(
-        "--processes", metavar="N", min=1, max=2**31, help="Limit for processes and threads."
-    ),
-]
 _Ttl = Annotated[
     float | None,
     typer.Option(
@@ -73,19 +51,26 @@ _DenyAll = Annotated[
         "prismctl sandbox update web --allow 203.0.113.0/24:443 --allow-dns pypi.org",
     ],
 )
+@takes_options(
+    flags.parameters(
+        "allow",
+        "allow_dns",
+        cpu="CPU limit in cores, such as 2 or 500m.",
+        memory="Memory limit, such as 1Gi.",
+        reserved_cpu="CPU time guaranteed to the sandbox on a busy node, such as 500m; 1m releases "
+        "it.",
+        reserved_memory="Memory reserved for the sandbox, such as 512Mi.",
+        disk="Limit for the files of the sandbox, such as 20Gi. It can only grow.",
+        processes="Limit for processes and threads.",
+    )
+)
 def update(
     settings: Settings,
     names: Names,
-    cpu: _Cpu = None,
-    memory: _Memory = None,
-    reserved_cpu: _ReservedCpu = None,
-    reserved_memory: _ReservedMemory = None,
-    disk: _Disk = None,
-    processes: _Processes = None,
+    *,
+    given: dict[str, Any],
     ttl: _Ttl = None,
     label: _Label = None,
-    allow: Allow = None,
-    allow_dns: AllowDns = None,
     deny_all: _DenyAll = False,
 ) -> None:
     """Change the limits, labels, network rules or expiration time of sandboxes while they run.
@@ -104,20 +89,16 @@ def update(
     New network rules replace all earlier ones, and end the connections of the sandbox. To add a
     rule, use `prismctl sandbox allow`.
     """
-    limits = sandbox_pb2.Limits(
-        cpu_millicores=cpu or 0,
-        memory_bytes=memory or 0,
-        disk_bytes=disk or 0,
-        processes_max=processes or 0,
-        reserved_cpu_millicores=reserved_cpu or 0,
-        reserved_memory_bytes=reserved_memory or 0,
-    )
+    spec = spec_of(flags.read_flags(given))
+    limits = spec.limits
     labels = quantities.parse_pairs(label, "--label", "team=search")
-    if deny_all and (allow or allow_dns):
+    if deny_all and spec.HasField("network"):
         raise typer.BadParameter(
             "cannot be used with --allow or --allow-dns", param_hint="--deny-all"
         )
-    network = make_network(allow, allow_dns) if deny_all or allow or allow_dns else None
+    if deny_all:
+        spec.network.mode = sandbox_pb2.NETWORK_MODE_EGRESS
+    network = spec.network if spec.HasField("network") else None
     if not limits.ByteSize() and not labels and ttl is None and network is None:
         raise nothing_to_change()
     request = sandbox_pb2.UpdateSandboxRequest(limits=limits, labels=labels, network=network)

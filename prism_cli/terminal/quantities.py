@@ -29,13 +29,9 @@ def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
     return parse_option
 
 
-parse_cpu: Final = _for_options(quantities.parse_cpu)
 #: For the sum of many sandboxes, which can have up to a billion cores.
 parse_total_cpu: Final = _for_options(lambda text: quantities.parse_cpu(text, most=10**12))
-parse_priority: Final = _for_options(quantities.parse_priority)
 parse_bytes: Final = _for_options(quantities.parse_bytes)
-parse_small_bytes: Final = _for_options(quantities.parse_small_bytes)
-parse_byte_rate: Final = _for_options(quantities.parse_byte_rate)
 parse_duration: Final = _for_options(quantities.parse_duration)
 
 
@@ -99,7 +95,7 @@ def parse_selector(texts: list[str] | None) -> dict[str, str]:
 
 
 def format_cpu(millicores: int) -> str:
-    """Return a text that `parse_cpu` can parse, such as `500m`, `2` or `1.5`."""
+    """Return an amount of CPU as the options take it, such as `500m`, `2` or `1.5`."""
     if millicores % 1000 == 0:
         return str(millicores // 1000)
     return f"{millicores}m" if millicores < 1000 else str(millicores / 1000)

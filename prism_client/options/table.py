@@ -501,3 +501,8 @@ _ROWS: Final = (
     ),
 )
 OPTIONS: Final = {option.name: option for option in _ROWS}
+#: The options of a container that also apply to the sandboxes in which its image is built.
+BUILD_OPTIONS: Final = frozenset({
+    "cpu", "memory", "disk", "node_selector", "runtime", "priority", "allow", "allow_dns",
+    "downloads",
+})  # fmt: skip

@@ -95,7 +95,7 @@ def test_arguments_are_completed(
     ("parse", "valid", "invalid"),
     [
         (
-            quantities.parse_cpu,
+            quantities.parse_total_cpu,
             {"500m": 500, "1.25": 1250},
             ["", "-1", "nan", "0.0001", "1e999999"],
         ),

@@ -8,7 +8,7 @@ import typer
 from prism_cli.command import CommandLine, command, takes_options
 from prism_cli.sandbox import options
 from prism_cli.sandbox.create import flags
-from prism_cli.sandbox.create.request import make_request
+from prism_cli.sandbox.create.request import make_request, spec_of
 from prism_cli.sandbox.create.start import (
     apply_snapshot_option,
     create_many,
@@ -120,7 +120,7 @@ def _create_services(
     name = given.pop("name")
     shared: Any = {key: given.pop(key) for key in _PROJECT_FLAGS if key in given}
     reject_options_with_file({**given, **others}, "--compose")
-    make_request(shared)  # checks the values, and names their flags in errors
+    spec_of(shared)  # checks the values, and names their flags in errors
     create_services(settings, compose, profiles, name, shared)
 
 

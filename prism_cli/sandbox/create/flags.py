@@ -39,14 +39,18 @@ _TYPES: Final[dict[Shape, Any]] = {
 }
 
 
-def parameters(*names: str) -> list[inspect.Parameter]:
-    """Return the flags of these options for `takes_options`; without names, all of them."""
+def parameters(*names: str, **other_help: str) -> list[inspect.Parameter]:
+    """Return the flags of these options for `takes_options`; without names, all of them.
+
+    Args:
+        names: The options that have their usual help.
+        other_help: Further options, each with another help text, which names no default.
+    """
+    options = [it for it in OPTIONS.values() if not names or it.name in names]
+    options[:0] = (OPTIONS[name]._replace(help=it, default="") for name, it in other_help.items())
+    kind = inspect.Parameter.KEYWORD_ONLY
     return [
-        inspect.Parameter(
-            name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=_annotation(option)
-        )
-        for name, option in OPTIONS.items()
-        if not names or name in names
+        inspect.Parameter(it.name, kind, default=None, annotation=_annotation(it)) for it in options
     ]
 
 

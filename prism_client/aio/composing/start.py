@@ -38,6 +38,7 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_client.containers.commands import merge_command
+from prism_client.options.table import BUILD_OPTIONS
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.keep_alive import only_keeps_alive
 from prism_contract.limits import (
@@ -231,17 +232,7 @@ class _Start:
         if build is None:
             return
         image = service.image or f"localhost/{self._project.name}/{service.name.lower()}:latest"
-        keys = (
-            "allow",
-            "allow_dns",
-            "downloads",
-            "cpu",
-            "memory",
-            "disk",
-            "node_selector",
-            "runtime",
-        )
-        options: Any = {key: service.options[key] for key in keys if key in service.options}
+        options: Any = {key: it for key, it in service.options.items() if key in BUILD_OPTIONS}
         if self._node_id:
             selector = options.get("node_selector", {})
             options["node_selector"] = {**selector, NODE_LABEL: self._node_id}

@@ -13,21 +13,11 @@ from inspect_ai.util import ComposeConfig, is_dockerfile
 from prism_client.compose.model import Build, ComposeError, Project, Service
 from prism_client.compose.reader import parse_project, read_project
 from prism_client.integrations.task_images import ensure_image, with_built_images
+from prism_client.options.table import BUILD_OPTIONS
 
 logger = logging.getLogger(__name__)
 
 _METADATA: Final = "SAMPLE_METADATA_"
-#: Service options that also apply to the service's build sandboxes.
-_BUILD_OPTIONS: Final = (
-    "allow",
-    "allow_dns",
-    "downloads",
-    "cpu",
-    "memory",
-    "disk",
-    "node_selector",
-    "runtime",
-)
 
 
 def uses_metadata(config: Any) -> bool:
@@ -98,7 +88,7 @@ async def build_images(project: Project) -> Project:
             digest = hashlib.sha256(inputs.encode()).hexdigest()[:24]
             image = f"localhost/inspect/{digest}:latest"
             options: Any = {
-                name: service.options[name] for name in _BUILD_OPTIONS if name in service.options
+                name: service.options[name] for name in BUILD_OPTIONS if name in service.options
             }
             await ensure_image(
                 image,
