@@ -13,7 +13,8 @@ import click
 import uvloop
 from prism.sandbox.v1.sandbox_pb2 import SandboxSpec
 
-from prism_client.aio.options import apply_environment, to_seconds
+from prism_client.aio.options import apply_environment
+from prism_client.arguments import to_seconds
 from prism_client.config import SOCKET_PREFIX, ClientConfig, load_config
 from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError

@@ -14,11 +14,11 @@ from prism_client.aio.binds import Bind, UncopiedError, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
-from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.watching import READY, wait_until
+from prism_client.arguments import to_duration
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError, WrongStateError
 

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.container import EXIT_LOST
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
@@ -29,10 +28,12 @@ from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
     system,
     volumes,
 )
+from prism_cli.docker.state import EXIT_LOST
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
+from prism_client.options.table import BUILD_OPTIONS
 
 #: Variables that make common clients work with the engine. BuildKit is off because Prism has its
 #: own builder. Ryuk, the cleanup container of Testcontainers, is off because it mounts the socket,
@@ -61,28 +62,18 @@ _EXIT_SIGNAL: Final = 128
 
 
 async def run_engine(
-    settings: Settings, flags: dict[str, Any], path: Path | None, argv: list[str]
+    settings: Settings, options: dict[str, Any], path: Path | None, argv: list[str]
 ) -> int:
     """Serve until the program ends or, if there is none, until a signal. Return the exit status.
 
     Args:
         settings: The global options.
-        flags: Flags of `prismctl create` for all sandboxes.
+        options: The options of all sandboxes.
         path: The path of the socket. If None, the socket is created in a new directory.
         argv: The program.
     """
-    template = make_request(**flags)
-    spec = template.spec
-    build_options = {
-        "cpu": spec.limits.cpu_millicores / 1000,
-        "memory": spec.limits.memory_bytes,
-        "disk": spec.limits.disk_bytes,
-        "node_selector": dict(spec.node_selector),
-        **{
-            name: flags[name] for name in ("runtime", "priority", "allow", "allow_dns", "downloads")
-        },
-    }
-    build_options = {name: value for name, value in build_options.items() if value}
+    template = make_request(options)
+    build_options = {name: options[name] for name in BUILD_OPTIONS if name in options}
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS_MAX))
     connection = Connection(settings.client_config())
     try:

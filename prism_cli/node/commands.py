@@ -44,7 +44,7 @@ from prism_cli.terminal.output import (
     write_removed,
 )
 from prism_cli.watching import Every, Watch, repeat
-from prism_client.aio.options import to_duration
+from prism_client.arguments import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run

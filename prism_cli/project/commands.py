@@ -17,7 +17,7 @@ from prism_cli.project.views import COLUMNS, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_change, write_details, write_list, write_removed
-from prism_client.aio.options import to_duration
+from prism_client.arguments import to_duration
 from prism_client.sync.client import Client
 
 _Name = Annotated[

@@ -28,8 +28,8 @@ from prism_cli.terminal.output import (
     write_list,
     write_unless_table,
 )
-from prism_client.aio.options import to_duration
 from prism_client.aio.results import Usage
+from prism_client.arguments import to_duration
 from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
 from prism_contract.errors import NotFoundError

@@ -1,19 +1,14 @@
 """The arguments and options that the commands of `prismctl sandbox` share."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
 import typer
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.completion import (
     complete_sandbox,
     complete_snapshot,
 )
-from prism_cli.option_kinds import cpu_option, size_option
-from prism_client.spec_texts import parse_network
-from prism_contract.errors import InvalidArgumentError
 
 #: A larger count is probably a typo. The largest cluster that was measured had fewer sandboxes.
 COUNT_MAX: Final = 100_000
@@ -101,20 +96,6 @@ Snapshot = Annotated[
         autocompletion=complete_snapshot,
     ),
 ]
-Cpu = Annotated[
-    int | None,
-    cpu_option(
-        "--cpu", "CPU limit in cores, such as 2 or 500m.  [default: 1; fork keeps the old limit]"
-    ),
-]
-Memory = Annotated[
-    int | None,
-    size_option("--memory", "Memory limit, such as 1Gi.  [default: 2Gi; fork keeps the old limit]"),
-]
-Disk = Annotated[
-    int | None,
-    size_option("--disk", "Disk limit for the sandbox; its image does not count.  [default: 10Gi]"),
-]
 Env = Annotated[
     list[str] | None,
     typer.Option(
@@ -128,34 +109,6 @@ Selector = Annotated[
         "-l",
         metavar="KEY=VALUE[,…]",
         help="Only sandboxes with all of these labels; repeatable.",
-    ),
-]
-Allow = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--allow",
-        metavar="IP[/BITS][:PORTS][/tcp|/udp]",
-        help="Allow connections to these addresses, such as 203.0.113.0/24:443 or "
-        "[2001:db8::/32]:443; repeatable.",
-    ),
-]
-AllowDns = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--allow-dns",
-        metavar="NAME[:PORTS][/tcp|/udp]",
-        help="Allow connections to this name, such as example.org or *.example.org:443; "
-        "repeatable.",
-    ),
-]
-Downloads = Annotated[
-    str | None,
-    typer.Option(
-        "--downloads",
-        metavar="MODE",
-        help="Where HTTP and HTTPS downloads come from: direct; cache, which the project shares; "
-        "record:NAME, which also keeps them; or replay:NAME, without a network.  [default: as in "
-        "the project]",
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]
@@ -173,28 +126,3 @@ Stale = Annotated[
         "without a leader.",
     ),
 ]
-
-
-def make_network(
-    mode: str, allow: Sequence[str] | None, allow_dns: Sequence[str] | None
-) -> pb.Network | None:
-    """Return the network for the options; None if the sandbox gets no network.
-
-    Args:
-        mode: "none", "egress" or empty. Empty means egress if there are rules, else none.
-        allow: Rules for addresses, as `parse_network` takes them.
-        allow_dns: Rules for names.
-
-    Raises:
-        BadParameter: A rule is invalid. The message names its option.
-    """
-    if mode == "none" and (allow or allow_dns):
-        flag = "--allow" if allow else "--allow-dns"
-        raise typer.BadParameter("needs --network egress", param_hint=f"'{flag}'")
-    if mode == "none" or not (mode or allow or allow_dns):
-        return None
-    try:
-        return parse_network(allow or (), allow_dns or ())
-    except InvalidArgumentError as error:
-        flag = f"--{error.field.replace('_', '-')}"
-        raise typer.BadParameter(error.message, param_hint=f"'{flag}'") from None

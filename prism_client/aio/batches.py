@@ -12,7 +12,6 @@ from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
-from prism_client.aio.options import name_option
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
@@ -21,6 +20,7 @@ from prism_client.failures import (
     error_of,
     may_have_had_effect,
 )
+from prism_client.options.apply import name_option
 from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX

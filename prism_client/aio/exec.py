@@ -11,7 +11,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import check_size
-from prism_client.aio.options import encode_text
 from prism_client.aio.results import (
     Output,
     OutputLostError,
@@ -24,6 +23,7 @@ from prism_client.aio.results import (
     result_of,
 )
 from prism_client.aio.streams.execs import ExecStream
+from prism_client.arguments import encode_text
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin

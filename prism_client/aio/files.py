@@ -19,7 +19,7 @@ from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import files
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import check_text, encode_text
+from prism_client.arguments import check_text, encode_text
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError

@@ -33,10 +33,11 @@ from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import SandboxOptions, check_text, make_request, start_timeout_s
+from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
 from prism_client.aio.watching import wait_for_start
+from prism_client.arguments import check_text
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding

@@ -12,9 +12,9 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.history_models import HistoryInfo, HistoryList
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.models import to_datetime
-from prism_client.aio.options import check_list, check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
+from prism_client.arguments import check_list, check_text, check_texts
 from prism_client.enums import enum_name
 from prism_client.errors import IncompleteListError
 from prism_contract.errors import InvalidArgumentError, NotFoundError

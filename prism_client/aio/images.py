@@ -8,15 +8,9 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.options import (
-    SandboxOptions,
-    check_list,
-    check_text,
-    check_texts,
-    make_request,
-    positive_duration,
-)
+from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.streams.requests import RequestStream
+from prism_client.arguments import check_list, check_text, check_texts, positive_duration
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
 from prism_contract.errors import InvalidArgumentError, PrismError

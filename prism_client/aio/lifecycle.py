@@ -10,13 +10,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.images import new_request
-from prism_client.aio.options import (
-    START_TIMEOUT_S,
-    SandboxOptions,
-    check_text,
-    name_option,
-    start_timeout_s,
-)
+from prism_client.aio.options import START_TIMEOUT_S, SandboxOptions, start_timeout_s
 from prism_client.aio.watching import (
     READY,
     condition_of,
@@ -25,8 +19,10 @@ from prism_client.aio.watching import (
     starts_now,
     wait_until,
 )
+from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, may_have_had_effect
+from prism_client.options.apply import name_option
 from prism_contract.errors import AmbiguousError, NotFoundError, PrismError, WrongStateError
 from prism_contract.names import validate_name
 from prism_contract.repeats import with_request_id

@@ -24,14 +24,7 @@ from prism_client.aio.images import new_request
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import awaitable_context_manager
-from prism_client.aio.options import (
-    SandboxOptions,
-    StageOptions,
-    check_list,
-    check_texts,
-    start_timeout_s,
-    to_seconds,
-)
+from prism_client.aio.options import SandboxOptions, StageOptions, start_timeout_s
 from prism_client.aio.recordings import AsyncRecordings
 from prism_client.aio.regions import describe_unreachable, list_everywhere, list_regions
 from prism_client.aio.rollouts import ATTEMPTS, Scoring
@@ -40,6 +33,7 @@ from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
+from prism_client.arguments import check_list, check_texts, to_seconds
 from prism_client.compose.copies import check_writable_binds, refuse_writable_binds
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config

@@ -9,8 +9,9 @@ from typing import Final
 
 from prism_client.aio.histories import AsyncHistories
 from prism_client.aio.lifecycle import delete_quietly
-from prism_client.aio.options import SandboxOptions, check_texts
+from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.arguments import check_texts
 from prism_contract.backoff import backoff_delay
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError

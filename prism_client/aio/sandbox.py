@@ -31,18 +31,7 @@ from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import commands, sandboxes
 from prism_client.aio.operations.commands import OnDisconnect
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import (
-    SandboxOptions,
-    check_list,
-    check_texts,
-    make_request,
-    name_option,
-    new_ttl,
-    start_timeout_s,
-    to_bytes,
-    to_millicores,
-    to_seconds,
-)
+from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.results import (
     Result,
     Usage,
@@ -53,7 +42,16 @@ from prism_client.aio.watching import (
     report_refusals,
     wait_for_start,
 )
+from prism_client.arguments import (
+    check_list,
+    check_texts,
+    new_ttl,
+    to_bytes,
+    to_millicores,
+    to_seconds,
+)
 from prism_client.hints import HintsMixin
+from prism_client.options.apply import name_option
 from prism_client.ports import to_target
 from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError

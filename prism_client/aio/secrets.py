@@ -8,7 +8,7 @@ from prism.secret.v1 import secret_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import SecretInfo
-from prism_client.aio.options import check_list, check_text
+from prism_client.arguments import check_list, check_text
 from prism_contract.errors import InvalidArgumentError
 
 

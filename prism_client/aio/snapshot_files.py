@@ -24,7 +24,7 @@ from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import check_text
+from prism_client.arguments import check_text
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB

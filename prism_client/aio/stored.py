@@ -17,9 +17,9 @@ from prism_client.aio.images import (
     pull_image,
 )
 from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
-from prism_client.aio.options import check_text, check_texts, to_bytes
 from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_client.aio.warming import JOBS, JOBS_MAX, warm_images
+from prism_client.arguments import check_text, check_texts, to_bytes
 from prism_client.data_sets.sources import Links
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError

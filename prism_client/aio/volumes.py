@@ -6,7 +6,7 @@ from prism.volume.v1 import volume_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import VolumeInfo
-from prism_client.aio.options import check_text, to_bytes
+from prism_client.arguments import check_text, to_bytes
 
 
 class AsyncVolumes:

@@ -25,8 +25,8 @@ from prism_client import ExecTimeoutError, InvalidArgumentError, Result, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.operations import commands
-from prism_client.aio.options import to_seconds
 from prism_client.aio.sandbox import reference_of
+from prism_client.arguments import to_seconds
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.idle import call_awake
 from prism_client.integrations.results import memory_note, with_usage

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, ValidationInfo
 
-from prism_client.aio.options import to_seconds
+from prism_client.arguments import to_seconds
 from prism_contract.errors import PrismError
 
 

@@ -12,7 +12,7 @@ from prism_client import PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import positive_duration
+from prism_client.arguments import positive_duration
 from prism_client.sync import event_loop
 
 #: Length of a lease: the cluster deletes a sandbox after this time, unless this process renews the

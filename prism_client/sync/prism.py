@@ -12,10 +12,7 @@ from typing_extensions import Unpack
 
 from prism_client.aio.grading import Submission
 from prism_client.aio.models import RegionInfo, SandboxInfo
-from prism_client.aio.options import (
-    SandboxOptions,
-    StageOptions,
-)
+from prism_client.aio.options import SandboxOptions, StageOptions
 from prism_client.aio.prism import AsyncPrism
 from prism_client.aio.rollouts import ATTEMPTS
 from prism_client.hints import HintsMixin

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
-from prism_client.aio.options import encode_text
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.arguments import encode_text
 from prism_client.compose.model import ComposeError, CopiedFile, Service
 from prism_client.spec_texts import parse_mount
 from prism_contract.limits import CHUNK_BYTES_MAX

@@ -10,14 +10,6 @@ from typing_extensions import Unpack
 from prism_client.aio.exec import AsyncExec, kill_if_started
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import (
-    check_text,
-    check_texts,
-    encode_text,
-    positive_duration,
-    to_argv,
-    to_seconds,
-)
 from prism_client.aio.results import (
     ExecError,
     OutputTooLargeError,
@@ -26,6 +18,14 @@ from prism_client.aio.results import (
     describe_failure,
 )
 from prism_client.aio.streams.execs import ExecStream
+from prism_client.arguments import (
+    check_text,
+    check_texts,
+    encode_text,
+    positive_duration,
+    to_argv,
+    to_seconds,
+)
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import InvalidArgumentError
 

@@ -7,8 +7,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import to_duration
 from prism_client.aio.watching import PAUSED, READY, SAVED, wait_limit_s, wait_until
+from prism_client.arguments import to_duration
 
 
 async def get(

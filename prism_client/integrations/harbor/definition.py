@@ -25,8 +25,8 @@ from prism_client import InvalidArgumentError, PrismError, SandboxOptions
 from prism_client.aio.composing.start import run_all
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name
-from prism_client.compose.service import GPU
 from prism_client.compose.variables import read_limited
+from prism_client.containers.host_config import GPU
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options
 from prism_client.integrations.harbor.options import PrismOptions
 from prism_client.integrations.task_images import ensure_image, with_built_images

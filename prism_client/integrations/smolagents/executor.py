@@ -14,7 +14,7 @@ from smolagents.tools import get_tools_definition_code
 from smolagents.utils import AgentError, truncate_content
 
 from prism_client import InvalidArgumentError, PrismError, Sandbox
-from prism_client.aio.options import to_seconds
+from prism_client.arguments import to_seconds
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.idle import is_idle_stop, start_if_idle
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError

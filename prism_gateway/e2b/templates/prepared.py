@@ -14,8 +14,8 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import start_sandbox
-from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.arguments import to_duration
 from prism_contract.errors import PrismError
 from prism_contract.image_names import PREPARED
 from prism_gateway.e2b.templates.programs import TemplateSettings

@@ -12,7 +12,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.cleanup import complete
+from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import (
