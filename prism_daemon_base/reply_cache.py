@@ -11,7 +11,6 @@ from google.protobuf.message import Message
 
 from prism_contract.errors import RequestIdReusedError
 from prism_contract.limits import MIB
-from prism_daemon_base import caller
 
 Reply = TypeVar("Reply", bound=Message | bytes)
 
@@ -53,8 +52,7 @@ class ReplyCache:
         Args:
             key: The request id, with all that limits who may get the reply.
             work: Executes the call.
-            fingerprint: Digest of the request. A call that says that it is a retry may have another
-                one, because a control node may have replaced a name in it with an id.
+            fingerprint: Digest of the request; empty if it cannot be compared.
             waits: Whether to wait for an attempt that still runs, and to run only if it fails.
 
         Raises:
@@ -66,7 +64,7 @@ class ReplyCache:
                 data = reply if isinstance(reply, bytes) else reply.SerializeToString()
                 self._entries[key] = _Entry(fingerprint, type(reply), data)
                 return reply
-        if entry.fingerprint != fingerprint and caller.retry_age_ms() is None:
+        if fingerprint and entry.fingerprint not in (fingerprint, b""):
             raise RequestIdReusedError(
                 "the request_id was used before for another request: use a new id for each "
                 "request, and repeat an id only with the same contents",

@@ -236,6 +236,9 @@ class Forwarder:
         me = caller.identity.get()
         key = (request.DESCRIPTOR, me.token_id, me.project, validate_request_id(request.request_id))
         fingerprint = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
+        is_removal = retry_class(request) == retry_pb2.RETRY_CLASS_REMOVAL
+        if is_removal and caller.retry_age_ms() is not None:
+            fingerprint = b""  # a handler replaces a name with the id that it has at the moment
         return self._replies.once(key, lambda: local(request, left_s), fingerprint)
 
     async def leader_channel(self, context: Context) -> grpc.aio.Channel | None:

@@ -118,9 +118,9 @@ def test_scores_are_numbers(inline: Run, fake: FakePrism) -> None:
         prism.histories.annotate("web", **given)
         with pytest.raises(TypeError, match="scores: "):
             prism.histories.annotate("web", scores=given["metadata"])
-    assert (
-        fake.requests("AnnotateHistory") == [pb.AnnotateHistoryRequest(sandbox="web", **given)] * 2
-    )
+    by_cli, by_sdk = fake.requests("AnnotateHistory")
+    for sent in (by_cli, by_sdk):
+        assert sent == pb.AnnotateHistoryRequest(sandbox="web", request_id=sent.request_id, **given)
 
 
 def test_both_formats_have_typed_columns(inline: Run, fake: FakePrism, tmp_path: Path) -> None:

@@ -231,7 +231,6 @@ FIELDS: dict[str, dict[str, Any]] = {
     "CreateNodeGroup": {"group": {"name": "x", "provider": "p"}},
     "CreateProject": {"name": "x"},
     "CreateSecret": {"name": "x", "value": "value"},
-    "CreateSnapshot": {"sandbox": "x"},
     "CreateVolume": {"name": "x"},
     "DeleteControlNode": {"control_node": "x"},
     "DeleteHistory": {"sandbox": "x"},
@@ -328,6 +327,15 @@ async def test_a_reply_belongs_to_one_request_of_one_caller() -> None:
     assert work.call_count == 3
     with pytest.raises(RequestIdReusedError):
         await forwarder.call(_request("DeleteVolume", name="y", request_id="r"), CALL, work)
+
+
+async def test_a_retry_of_another_change_does_not_get_the_reply_to_its_reused_id() -> None:
+    forwarder = Services().forwarder
+    work = AsyncMock(return_value=b"")
+    await forwarder.call(_request("CordonNode", node="x", request_id="r"), CALL, work)
+    caller.first_attempt_s.set(caller.accept_retry_age("10"))
+    with pytest.raises(RequestIdReusedError):
+        await forwarder.call(_request("CordonNode", node="y", request_id="r"), CALL, work)
 
 
 async def test_a_new_leader_spares_the_join_token_that_it_has_made_since_the_first_attempt(

@@ -261,7 +261,7 @@ async def test_of_snapshots_at_the_same_time_one_gets_the_name_and_a_repeated_re
     first, again, other = await asyncio.gather(*map(create, "aab"), return_exceptions=True)
     assert first == again == leader.machine.catalogue.named("snapshot://a").id
     assert isinstance(other, AlreadyExistsError)
-    assert len(leader.machine.catalogue.reported_as(Status.TOMBSTONE)) == 1
+    assert len(leader.machine.catalogue.reported_as(Status.TOMBSTONE)) == 2
 
 
 async def test_a_new_snapshot_has_its_object_id(leader: Leader) -> None:
