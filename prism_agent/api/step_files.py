@@ -13,7 +13,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
-from prism_agent.data.logs.steps import Checkpoint, Step, StepTrees
+from prism_agent.data.logs.steps import Step, StepCheckpoint, StepTrees
 from prism_agent.data.logs.store import in_thread
 from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
@@ -75,7 +75,7 @@ class StepOpener:
         self._layers = snapshots.layers
         self.trees = StepTrees(self._layers.levels)
         #: By the id of a log and a step. The latest is last.
-        self._checkpoints: dict[tuple[str, Entry], Checkpoint] = {}
+        self._checkpoints: dict[tuple[str, Entry], StepCheckpoint] = {}
 
     async def open(
         self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]
@@ -109,7 +109,7 @@ class StepOpener:
     async def get_below(
         self,
         wanted: steps_pb2.StepFiles,
-        below: Checkpoint,
+        below: StepCheckpoint,
         hold: Callable[[str], None],
         report: OnProgress = lambda _: None,
     ) -> Image:
@@ -136,7 +136,7 @@ class StepOpener:
     async def _get_base(
         self,
         wanted: steps_pb2.StepFiles,
-        below: Checkpoint,
+        below: StepCheckpoint,
         hold: Callable[[str], None],
         report: OnProgress,
     ) -> None:
@@ -169,7 +169,7 @@ class StepOpener:
             ) from None
         await self._snapshots.fetch_missing_chunks(base)  # marks it as complete
 
-    async def _get_image(self, wanted: steps_pb2.StepFiles, below: Checkpoint) -> Image:
+    async def _get_image(self, wanted: steps_pb2.StepFiles, below: StepCheckpoint) -> Image:
         sources = [it.reference for it in wanted.images if it.digest == below.image_digest]
         load = functools.partial(self._images.load, below.image_digest, split_owner(wanted.name)[0])
         # This node may have only a part of the image, and the only whole copy may soon be gone.

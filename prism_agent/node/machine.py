@@ -29,7 +29,7 @@ from prism_daemon_base.capabilities import Capability
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class SandboxPlatform:
     """The parts of an agent on which its sandboxes are built.
 
     Attributes:
@@ -68,7 +68,7 @@ class Machine:
 
 async def prepare_machine(
     settings: Settings, data: DataDirectory, cgroups: Cgroups | None
-) -> Machine:
+) -> SandboxPlatform:
     """Open the journal, and test which runtimes and networks work here.
 
     Raises:
@@ -99,7 +99,7 @@ async def prepare_machine(
         await networks.probe()
     directories = settings.cdi_spec_dirs if runtimes.offers(Capability.DEVICES) else ()
     devices = await run_in_thread(DevicePool, directories)
-    return Machine(
+    return SandboxPlatform(
         cgroups=cgroups,
         journal=journal,
         networks=networks,

@@ -63,7 +63,7 @@ from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.manager import DownloadManager
 from prism_agent.network.downloads.responses import ResponseCache
 from prism_agent.node.certificate import AgentCertificate
-from prism_agent.node.machine import Machine, prepare_machine
+from prism_agent.node.machine import SandboxPlatform, prepare_machine
 from prism_agent.node.settings import Settings
 from prism_agent.node.vitals import Vitals, machine_limit_uses
 from prism_agent.reconciler.core import Reconciler
@@ -97,7 +97,7 @@ class BuiltParts:
         background: The tasks to run until the agent stops.
     """
 
-    machine: Machine
+    machine: SandboxPlatform
     sandboxes: SandboxManager
     volumes: Volumes
     node: agent_pb2.Register
@@ -115,7 +115,7 @@ class BuiltParts:
 class _LocalParts:
     """The parts that run sandboxes on this machine."""
 
-    machine: Machine
+    machine: SandboxPlatform
     metrics: AgentMetrics
     snapshots: SnapshotStore
     images: ImagesAndSnapshots
@@ -301,7 +301,7 @@ class AgentParts:
 
     def _create_sandboxes(
         self,
-        machine: Machine,
+        machine: SandboxPlatform,
         images: ImagesAndSnapshots,
         snapshots: SnapshotStore,
         reports: ReportQueue,
@@ -326,7 +326,9 @@ class AgentParts:
         )
         return self._sandboxes
 
-    def _open_downloads(self, machine: Machine, cluster_images: ClusterImages) -> DownloadManager:
+    def _open_downloads(
+        self, machine: SandboxPlatform, cluster_images: ClusterImages
+    ) -> DownloadManager:
         async def fetch(version: downloads_pb2.RecordingVersion) -> Image:
             return await cluster_images.pull(version.reference, lambda _: None)
 
@@ -344,7 +346,7 @@ class AgentParts:
 
     # ── the parts that the leader and its clients talk to ──
 
-    def _describe_node(self, machine: Machine) -> agent_pb2.Register:
+    def _describe_node(self, machine: SandboxPlatform) -> agent_pb2.Register:
         """Return the description of this node for its registration."""
         settings = self._settings
         data = self._data

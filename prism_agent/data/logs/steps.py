@@ -52,7 +52,7 @@ _CACHED_BYTES_MAX: Final = cache_bytes(256 * MIB, 512 * MIB)
 _Decoded = TypeVar("_Decoded")
 
 
-class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
+class StepCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """What lies below the files of some steps. The first fields are as in `Snapshot`.
 
     Attributes:
@@ -97,7 +97,7 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
     """
 
     message: bytes = b""
-    checkpoint: Checkpoint | None = None
+    checkpoint: StepCheckpoint | None = None
     delta: bytes = b""
     delta_chunks: bytes = b""
     path_chunks: bytes = b""
@@ -114,7 +114,7 @@ class StepFiles(NamedTuple):
     """
 
     steps: Sequence[Entry]
-    checkpoint: Checkpoint
+    checkpoint: StepCheckpoint
     tree: Tree
     places: dict[bytes, Place]
 
@@ -198,7 +198,7 @@ def steps_to_replay(entries: Sequence[Entry], number: int) -> list[Entry]:
     return steps[checkpoints[-1] :]
 
 
-def read_checkpoint(log: LogReader, entry: Entry) -> Checkpoint:
+def read_checkpoint(log: LogReader, entry: Entry) -> StepCheckpoint:
     """Return the checkpoint of a step that has one. Blocking. Raises like `LogReader`."""
     (record,) = read_records(log, [entry])
     if record.checkpoint is None:
@@ -207,7 +207,7 @@ def read_checkpoint(log: LogReader, entry: Entry) -> Checkpoint:
 
 
 def before_checkpoint(
-    checkpoint: Checkpoint, tree_of: Callable[[Sequence[str]], Tree]
+    checkpoint: StepCheckpoint, tree_of: Callable[[Sequence[str]], Tree]
 ) -> StepFiles:
     """Return the files from which `replay` begins. `tree_of` returns the tree of some layers."""
     return StepFiles((), checkpoint, {} if checkpoint.lists_all else tree_of(checkpoint.layers), {})
@@ -239,8 +239,8 @@ class Step(NamedTuple):
 
     log: LogReader
     steps: Sequence[Entry]
-    checkpoint: Checkpoint
-    #: With `Checkpoint.needs_earlier`: the complete layers of that step on this node.
+    checkpoint: StepCheckpoint
+    #: With `StepCheckpoint.needs_earlier`: the complete layers of that step on this node.
     earlier: tuple[str, ...] = ()
 
 

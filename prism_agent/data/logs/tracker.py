@@ -16,7 +16,7 @@ from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.new_chunks import ChunkSink, NewChunks
 from prism_agent.data.logs.segment import HAS_FILES, Place
-from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
+from prism_agent.data.logs.steps import Delta, StepCheckpoint, StepRecord, encode_places
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.layer_format import data_chunk_sizes, encode_manifest
 from prism_agent.data.snapshots.levels import Levels
@@ -67,7 +67,7 @@ class TrackerState(NamedTuple):
 
     disk_key: str
     reader: ReaderState
-    below: Checkpoint
+    below: StepCheckpoint
     places: dict[bytes, Place]
     deltas_left: int
     delta_bytes_left: int
@@ -98,7 +98,7 @@ class FileTracker:
         self._earlier_chunks: set[bytes] | None = None
         #: The files of the last step that has files; None if this tracker has stored none yet.
         self._tree: Tree | None = None
-        self._below = Checkpoint("", "", (), ())
+        self._below = StepCheckpoint("", "", (), ())
         #: The places of the chunks that the steps since the last checkpoint have named.
         self._places: dict[bytes, Place] = {}
         #: The next checkpoint is due when both have run out.
@@ -160,7 +160,7 @@ class FileTracker:
         self,
         source: SourceDisk,
         access: DiskAccess | None,
-        below: Checkpoint,
+        below: StepCheckpoint,
         check: Callable[[int], None],
     ) -> tuple[StepRecord, Trees | None]:
         """Return the changes since the last call. After a failure, the next call has them too.
@@ -187,7 +187,7 @@ class FileTracker:
             with self._reader.reading(source, access, draft.add) as tree:
                 return self._store(tree, below, draft)
 
-    def _is_kept(self, below: Checkpoint, digest: bytes) -> bool:
+    def _is_kept(self, below: StepCheckpoint, digest: bytes) -> bool:
         """Return whether readers find a chunk outside this log."""
         name = digest.hex()
         if any(name in each.chunks for each in self._levels[: len(below.layers)]):
@@ -201,7 +201,7 @@ class FileTracker:
         return digest in self._earlier_chunks
 
     def _store(
-        self, tree: Tree, below: Checkpoint, draft: "_Draft"
+        self, tree: Tree, below: StepCheckpoint, draft: "_Draft"
     ) -> tuple[StepRecord, Trees | None]:
         checkpoint, changes = self._compare(tree, below)
         if checkpoint is None and not changes:
@@ -232,7 +232,9 @@ class FileTracker:
         self._delta_bytes_left = len(delta) if checkpoint else self._delta_bytes_left - len(delta)
         return record, trees
 
-    def _compare(self, tree: Tree, below: Checkpoint) -> tuple[Checkpoint | None, list[Change]]:
+    def _compare(
+        self, tree: Tree, below: StepCheckpoint
+    ) -> tuple[StepCheckpoint | None, list[Change]]:
         is_due = max(self._deltas_left, self._delta_bytes_left) <= 0
         if not is_due and (changes := changes_between(self._tree or {}, tree)) is not None:
             return None, changes
@@ -241,7 +243,7 @@ class FileTracker:
             return below, changes
         return replace(below, lists_all=True), changes_between({}, tree) or []
 
-    def _trees(self, tree: Tree, below: Checkpoint, places: dict[bytes, Place]) -> Trees | None:
+    def _trees(self, tree: Tree, below: StepCheckpoint, places: dict[bytes, Place]) -> Trees | None:
         if self._tree is None:
             last = self._replay_last()
         else:
@@ -287,7 +289,7 @@ class _Draft:
             self.chunks.add(digest, data)
         return digest
 
-    def record_of(self, checkpoint: Checkpoint | None, delta: bytes) -> StepRecord:
+    def record_of(self, checkpoint: StepCheckpoint | None, delta: bytes) -> StepRecord:
         if len(delta) <= _INLINE_BYTES_MAX:
             return StepRecord(b"", checkpoint, delta)
         if len(delta) > steps.DELTA_BYTES_MAX:

@@ -13,7 +13,7 @@ from prism_agent.gate import messages
 from prism_agent.gate.model import Call, Exposure, Loss, key_of
 from prism_agent.sandboxes.execs.exec import Exec, request_digest
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_agent.sandboxes.history.gate import Gate, exposure_of
+from prism_agent.sandboxes.history.gate import OutputGate, exposure_of
 from prism_agent.sandboxes.history.results import Comparison
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
@@ -34,7 +34,7 @@ class GatedCommand:
         received: What the client has got from earlier calls.
     """
 
-    def __init__(self, gate: Gate, received: pb.ReceivedOutput) -> None:
+    def __init__(self, gate: OutputGate, received: pb.ReceivedOutput) -> None:
         self._gate = gate
         self._received = received
         self.execs = gate.recorder.handle.execs

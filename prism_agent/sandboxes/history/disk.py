@@ -17,7 +17,7 @@ from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
-from prism_agent.data.logs.steps import Checkpoint
+from prism_agent.data.logs.steps import StepCheckpoint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.reconciler.model import PAUSE_PHASES, UP, Phase, Stream
@@ -60,11 +60,11 @@ class RecordedDisk:
         self._directory = state.journal.directory(handle.record.sandbox_id)
         self._path = self._directory / DISK
         #: A `Record.disk_key`, and the result of `below` for that disk.
-        self._below: tuple[str, Image, Checkpoint] | None = None
+        self._below: tuple[str, Image, StepCheckpoint] | None = None
         #: During an outage: the loop time after which no step waits for its end.
         self._wait_until_s = math.inf
 
-    def below(self, source: SourceDisk, stream: Stream) -> tuple[Image, Checkpoint]:
+    def below(self, source: SourceDisk, stream: Stream) -> tuple[Image, StepCheckpoint]:
         """Return the image, and a checkpoint with the layers shared with the base snapshot.
 
         Raises:
@@ -76,7 +76,7 @@ class RecordedDisk:
                 raise WrongStateError(f"image {name} of the sandbox was removed from its node")
             pairs = zip(source.layers, stream.base_layers, strict=False)
             kept = tuple(own for own, _ in takewhile(lambda it: it[0] == it[1], pairs))
-            below = Checkpoint(image.digest, image.content_digest, (*image.directories,), kept)
+            below = StepCheckpoint(image.digest, image.content_digest, (*image.directories,), kept)
             if source.layers == stream.earlier_layers and source.layers != kept:
                 below = replace(below, needs_earlier=True)
             self._below = source.key, image, below

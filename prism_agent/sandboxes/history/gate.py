@@ -60,7 +60,7 @@ _FILE: Final = "history-calls"
 _ROLES: Final = {ALL_RECOVERIES: Role.PROBE, KEEP_REPORT: Role.SILENT}
 
 
-class Gate:
+class OutputGate:
     """Admits the calls of one restorable sandbox, and commits their output."""
 
     def __init__(self, state: AgentState, recorder: Recorder) -> None:

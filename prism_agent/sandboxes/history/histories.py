@@ -17,7 +17,7 @@ from prism_agent.gate.policies import Policy
 from prism_agent.linux.node_size import MEMORY_BYTES
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.history.marks import MarkServer, Turns
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.tracking import Tracking
@@ -89,7 +89,7 @@ class Histories:
         self._reported_quota_left: dict[str, int] = {}
         #: By sandbox ID.
         self._recorders: dict[str, Recorder] = {}
-        self._gates: dict[str, Gate] = {}
+        self._gates: dict[str, OutputGate] = {}
         self._turns: dict[str, Turns] = {}
         self._has_worked = asyncio.Event()
         self._group: asyncio.TaskGroup | None = None
@@ -101,7 +101,7 @@ class Histories:
         if handle.spec.HasField("history"):
             self._recorders[handle.record.sandbox_id] = recorder = Recorder(self, handle)
             if recorder.writer.is_restorable:
-                gate = Gate(self.state, recorder)
+                gate = OutputGate(self.state, recorder)
                 recorder.listener = recorder.writer.listener = gate
                 self._gates[handle.record.sandbox_id] = gate
             if handle.spec.model:
@@ -121,7 +121,7 @@ class Histories:
         """Return the recorder of a sandbox; None if it has no history."""
         return self._recorders.get(sandbox_id)
 
-    def gate(self, sandbox_id: str) -> Gate | None:
+    def gate(self, sandbox_id: str) -> OutputGate | None:
         """Return the gate of a sandbox; None unless the sandbox is restorable."""
         return self._gates.get(sandbox_id)
 
@@ -134,12 +134,12 @@ class Histories:
         return gate.passing(Policy.READ_DISK, is_copy=is_copy)
 
     async def before_opening(self, sandbox_id: str) -> None:
-        """Call `Gate.before_opening`, if the sandbox is restorable."""
+        """Call `OutputGate.before_opening`, if the sandbox is restorable."""
         if (gate := self.gate(sandbox_id)) is not None:
             await gate.before_opening()
 
     async def before_sending(self, sandbox_id: str) -> None:
-        """Call `Gate.before_sending`, if the sandbox is restorable."""
+        """Call `OutputGate.before_sending`, if the sandbox is restorable."""
         if (gate := self.gate(sandbox_id)) is not None:
             await gate.before_sending()
 

@@ -16,7 +16,7 @@ from prism_agent.guest.ports.forward import PortForward
 from prism_agent.network.parsers import marks
 from prism_agent.network.parsers.process import prepare_parsers, run_parser
 from prism_agent.sandboxes.execs.exec import truncate_argv
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.listener import Listener
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
@@ -62,7 +62,7 @@ class _Allowance:
 class Turns:
     """Records a step for each request to the model of one sandbox, one at a time."""
 
-    def __init__(self, recorder: Recorder, gate: Gate | None) -> None:
+    def __init__(self, recorder: Recorder, gate: OutputGate | None) -> None:
         self._recorder = recorder
         self._gate = gate
         self._allowance = _Allowance(recorder)

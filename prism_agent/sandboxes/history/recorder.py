@@ -41,7 +41,7 @@ _RESTARTED: Final = "prism-agent has restarted, and the files may have changed s
 
 
 class CallListener(Protocol):
-    """Follows the calls and starts of a restorable sandbox. `Gate` implements this."""
+    """Follows the calls and starts of a restorable sandbox. `OutputGate` implements this."""
 
     def call_dropped(self, key: int) -> None:
         """A call has ended without a step."""

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.new_chunks import ChunkSink
-from prism_agent.data.logs.steps import Checkpoint, StepRecord
+from prism_agent.data.logs.steps import StepCheckpoint, StepRecord
 from prism_agent.data.logs.tracker import Changes, FileTracker
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.layers import SnapshotLayers
@@ -63,7 +63,7 @@ class Tracking:
     def read(
         self,
         source: SourceDisk,
-        below: tuple[Image, Checkpoint],
+        below: tuple[Image, StepCheckpoint],
         spec: sandbox_pb2.SandboxSpec,
         check: Callable[[int], None],
         *,
@@ -131,7 +131,7 @@ def _read(
     source: SourceDisk,
     access: DiskAccess | None,
     image: Image,
-    checkpoint: Checkpoint,
+    checkpoint: StepCheckpoint,
     spec: sandbox_pb2.SandboxSpec,
     progress: Progress,
 ) -> tuple[StepRecord, ChangedPaths | None, _Cache]:

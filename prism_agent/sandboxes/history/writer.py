@@ -80,7 +80,7 @@ class WriterHost(Protocol):
 
 
 class StepListener(Protocol):
-    """Follows the steps of a restorable sandbox. `Gate` implements this."""
+    """Follows the steps of a restorable sandbox. `OutputGate` implements this."""
 
     def step_added(self, number: int, key: int) -> None:
         """A step has got its number. `key` is that of the call that ends with it, or 0."""

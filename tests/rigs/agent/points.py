@@ -15,7 +15,7 @@ from unittest import mock
 
 from prism_agent.sandboxes.fence import Fence
 from prism_agent.sandboxes.history.commands import GatedCommand
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.history.writer import StepWriter
 from tests.rigs.waiting import until
 
@@ -49,24 +49,24 @@ def _wrap(owner: type, name: str, before: str = "", after: str = "") -> None:
 
 def install() -> None:
     """Add the points."""
-    _wrap(Gate, "admit", before="arrived")
-    _wrap(Gate, "_enter", before="looked_up")
+    _wrap(OutputGate, "admit", before="arrived")
+    _wrap(OutputGate, "_enter", before="looked_up")
     _wrap(GatedCommand, "start", before="requested")
     _wrap(GatedCommand, "release_start", before="launched", after="running")
     _wrap(StepWriter, "_store", before="ran")
     _wrap(StepWriter, "_store_with_files", after="stored")
     _wrap(StepWriter, "wait_for_copies", after="copied")
-    _wrap(Gate, "release", after="released")
-    _wrap(Gate, "release_read", after="released")
-    streaming = Gate.streaming
+    _wrap(OutputGate, "release", after="released")
+    _wrap(OutputGate, "release_read", after="released")
+    streaming = OutputGate.streaming
 
-    async def hold_parts(self: Gate, *arguments: Any) -> AsyncIterator[Any]:
+    async def hold_parts(self: OutputGate, *arguments: Any) -> AsyncIterator[Any]:
         async with contextlib.aclosing(streaming(self, *arguments)) as released:
             async for part in released:
                 yield part
                 await _hold(self.writer, "running")
 
-    mock.patch.object(Gate, "streaming", hold_parts).start()
+    mock.patch.object(OutputGate, "streaming", hold_parts).start()
 
 
 def keep_few_keys() -> None:
@@ -94,7 +94,7 @@ def fail_a_read_without_lease() -> None:
 
 def plant_early_answer() -> None:
     """A bug: a result does not wait for its second copy."""
-    mock.patch.object(Gate, "release", mock.AsyncMock()).start()
+    mock.patch.object(OutputGate, "release", mock.AsyncMock()).start()
 
 
 def plant_late_answer() -> None:

@@ -10,7 +10,7 @@ from prism_agent.api.files import FileService
 from prism_agent.gate.model import Exposure, key_of
 from prism_agent.sandboxes.history import gate as gate_module
 from prism_agent.sandboxes.history.commands import GatedCommand
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.writer import StepWriter
 from prism_contract.errors import SandboxRestoredError
@@ -33,14 +33,14 @@ def recorder() -> MagicMock:
 
 
 @pytest.fixture
-def gate(tmp_path: Path, recorder: MagicMock, monkeypatch: pytest.MonkeyPatch) -> Gate:
+def gate(tmp_path: Path, recorder: MagicMock, monkeypatch: pytest.MonkeyPatch) -> OutputGate:
     monkeypatch.setattr(gate_module, "append_checkpoint", Mock(return_value=0))
-    return Gate(Mock(journal=Mock(directory=lambda _: tmp_path), fence=AsyncMock()), recorder)
+    return OutputGate(Mock(journal=Mock(directory=lambda _: tmp_path), fence=AsyncMock()), recorder)
 
 
 @pytest.mark.parametrize("is_unread", [False, True])
 async def test_a_file_call_is_logged_if_an_earlier_step_may_get_its_changes(
-    gate: Gate, recorder: MagicMock, *, is_unread: bool
+    gate: OutputGate, recorder: MagicMock, *, is_unread: bool
 ) -> None:
     logged = []
 
@@ -58,7 +58,7 @@ async def test_a_file_call_is_logged_if_an_earlier_step_may_get_its_changes(
 
 
 async def test_a_command_with_a_network_does_not_run_again_if_its_checkpoint_is_lost(
-    gate: Gate, recorder: MagicMock
+    gate: OutputGate, recorder: MagicMock
 ) -> None:
     recorder.handle.spec.network.private.name = "net"
     command = GatedCommand(gate, pb.ReceivedOutput(run=1))
@@ -68,7 +68,9 @@ async def test_a_command_with_a_network_does_not_run_again_if_its_checkpoint_is_
     execs.start.assert_not_called()
 
 
-async def test_a_command_that_never_starts_is_forgotten_without_its_caller(gate: Gate) -> None:
+async def test_a_command_that_never_starts_is_forgotten_without_its_caller(
+    gate: OutputGate,
+) -> None:
     gate.ledger.begin(7, "", Exposure.NONE, is_retry=False)
     async with gate.turn(7):  # its caller sends it to the supervisor again
         gate.launch_failed(7)
@@ -87,6 +89,6 @@ def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) ->
     handle.execs.listed.return_value = [Mock(record=server, lost=False)]
     state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
     recorder = Recorder(Mock(state=state), handle)
-    recorder.listener = recorder.writer.listener = gate = Gate(state, recorder)
+    recorder.listener = recorder.writer.listener = gate = OutputGate(state, recorder)
     recorder.started(has_new_disk=False, is_resumed=True)
     assert [it.key for it in gate.ledger.checkpoint().running] == [key_of("server")]

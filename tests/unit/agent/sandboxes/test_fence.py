@@ -14,7 +14,7 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.sandboxes.fence import Fence, is_isolated
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.history.gate import Gate
+from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.storage.record import Record
 from prism_contract.errors import SandboxGoneError
@@ -110,7 +110,7 @@ async def test_a_sandbox_that_runs_on_shows_no_output_without_a_lease(
     fence = Fence(reconciler, Leases({}))
     state = Mock(fence=fence, journal=Mock(directory=lambda _: tmp_path))
     writer = Mock(log=None, next_number=1, is_abandoned=False)
-    gate = Gate(state, Mock(handle=handle, writer=writer))
+    gate = OutputGate(state, Mock(handle=handle, writer=writer))
     await gate.release_part(1)
 
     reconciler.lease_expired(["a"])

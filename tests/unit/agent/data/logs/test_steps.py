@@ -31,7 +31,7 @@ def test_the_cache_counts_what_the_trees_of_a_checkpoint_do_not_share(
 ) -> None:
     log = Mock(records=lambda entries: [record(changed if it.number else FILES) for it in entries])
     entries = [Entry(number, 0 if number else CHECKPOINT, 0, 0, 0) for number in range(4)]
-    checkpoint = steps.Checkpoint("", "", (), (), lists_all=True)
+    checkpoint = steps.StepCheckpoint("", "", (), (), lists_all=True)
     all_steps = [steps.Step(log, entries[: count + 1], checkpoint) for count in range(4)]
     size_bytes = memory_bytes_of(steps.StepTrees(Mock()).files(all_steps[0]).tree)
     monkeypatch.setattr("prism_agent.data.logs.steps._CACHED_BYTES_MAX", size_bytes * 5 // 2)
