@@ -14,6 +14,7 @@ from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.replica import LocalReplica, is_outage
 from prism_agent.data.logs.segment import Place
 from prism_agent.data.logs.steps import place_in_table
+from prism_agent.outage import Outage
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 
@@ -81,8 +82,7 @@ class StepSource:
         self._chunks = chunks
         self._claims = claims
         self._locate = locate
-        #: During an outage: the monotonic time after which no read waits for its end.
-        self._wait_until_s = math.inf
+        self._outage = Outage(_OUTAGE_S)
         #: The monotonic time when a read last met an outage.
         self.outage_s = -math.inf
         #: None after a restart of the agent.
@@ -111,11 +111,12 @@ class StepSource:
                 failure = yield from self._read_any(location, blob, numbers)
                 problem = failure and "; ".join(filter(None, (failure, problem)))
             if problem is None:
-                self._wait_until_s = math.inf
+                self._outage.end()
                 return
-            self._wait_until_s = min(self._wait_until_s, began_s + _OUTAGE_S)
             if must_locate:
-                if time.monotonic() > self._wait_until_s or not self.is_in_use():
+                if not (
+                    self.is_in_use() and self._outage.record_failure(began_s, time.monotonic())
+                ):
                     raise SourceError(problem)
                 time.sleep(_RETRY_S)
             must_locate = True

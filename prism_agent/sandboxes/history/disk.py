@@ -20,6 +20,7 @@ from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.steps import StepCheckpoint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.outage import Outage
 from prism_agent.reconciler.model import PAUSE_PHASES, UP, Phase, Stream
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -61,8 +62,7 @@ class RecordedDisk:
         self._path = self._directory / DISK
         #: A `Record.disk_key`, and the result of `below` for that disk.
         self._below: tuple[str, Image, StepCheckpoint] | None = None
-        #: During an outage: the loop time after which no step waits for its end.
-        self._wait_until_s = math.inf
+        self._outage = Outage(_OUTAGE_S)
 
     def below(self, source: SourceDisk, stream: Stream) -> tuple[Image, StepCheckpoint]:
         """Return the image, and a checkpoint with the layers shared with the base snapshot.
@@ -175,16 +175,17 @@ class RecordedDisk:
         record = self._handle.record
         clock = asyncio.get_running_loop().time
         while True:
+            began_s = clock()
             try:
                 await load(record.wanted.project)
             except DataUnavailableError:
-                self._wait_until_s = min(self._wait_until_s, clock() + _OUTAGE_S)
+                may_wait = self._outage.record_failure(began_s, clock())
                 phase = self._state.reconciler.sandboxes[record.sandbox_id].phase
                 is_restorable = self._handle.spec.on_node_loss == ON_NODE_LOSS_RESTORE
-                if not (is_restorable and phase in UP and clock() < self._wait_until_s):
+                if not (is_restorable and phase in UP and may_wait):
                     raise
             else:
-                self._wait_until_s = math.inf
+                self._outage.end()
                 return
             await asyncio.sleep(_RETRY_S)
 
