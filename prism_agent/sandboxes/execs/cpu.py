@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from prism_agent import limits
-from prism_agent.guest.supervisor.protocol import Reason, RingHeader
+from prism_agent.guest.supervisor.protocol import Reason, RingHeader, State
 from prism_agent.linux.cpu_load import TICK_S, IdleTime, is_any_runnable, read_idle_time
 from prism_agent.runtime.guest import CpuFootprint
 from prism_agent.sandboxes.execs.exec import Exec
@@ -31,6 +31,8 @@ _THREAD_DELAY_S: Final = 0.002
 _LONG_S: Final = 1.0
 #: An exec has run at the CPU limit of its sandbox if the sandbox has used this part of the limit.
 _AT_LIMIT_SHARE: Final = 0.9
+#: If a check is later than this, the agent has stood still, and may have missed the exec's end.
+_LATE_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -137,17 +139,21 @@ class CpuWatcher:
         record = exec_.record
         footprint = self.footprint
         before_s = self._running.get(exec_)
+        is_late = record.cpu_time_ns > 0 and self._is_late(exec_)
         self.forget(exec_)
         if footprint is None:
             return 0.0
-        if record.cpu_time_ns:
-            # Also if it has ended by itself: the verdict must not depend on the time of a check.
-            record.cpu_time_exceeded |= _left_s(exec_, footprint) < 0
+        # Also if it has ended by itself: the verdict must not depend on the time of a check.
+        if record.cpu_time_ns and (excess_s := -_left_s(exec_, footprint)) > 0:
+            if is_late:
+                _judge_late(exec_, header, excess_s, footprint.cpu_limit_cores())
+            else:
+                record.cpu_time_exceeded = True
         if before_s is None:
             return 0.0
         self._wait.add(read_idle_time(), footprint)
         wait_s = max(0.0, min(self._wait.total_s - before_s, header.exit_s - record.start_time_s))
-        record.overloaded = (
+        record.overloaded |= (
             header.reason is Reason.TIMEOUT and wait_s > OVERLOAD_SHARE * record.timeout_s > 0
         )
         if record.usage is not None and _has_limit(exec_):
@@ -173,12 +179,19 @@ class CpuWatcher:
             self._sampler.cancel()
             self._sampler = None
 
+    def _is_late(self, exec_: Exec) -> bool:
+        """Return whether the agent has restarted or stood still since it has checked an exec."""
+        check = self._checks.get(exec_)
+        return check is None or asyncio.get_running_loop().time() > check.when() + _LATE_S
+
     def _check_later(self, exec_: Exec, footprint: CpuFootprint, delay_s: float) -> None:
         loop = asyncio.get_running_loop()
         self._checks[exec_] = loop.call_later(delay_s, self._check, exec_, footprint)
 
     def _check(self, exec_: Exec, footprint: CpuFootprint) -> None:
         """Kill an exec that is over its limit, or check again when it can first be."""
+        if self._is_late(exec_) and (header := exec_.refresh()) and header.state >= State.EXITED:
+            return  # `end` has the verdict
         left_s = _left_s(exec_, footprint)
         if left_s < 0:
             exec_.record.cpu_time_exceeded = True
@@ -206,6 +219,19 @@ class CpuWatcher:
 
         self._wait.add(read_idle_time(), footprint, is_runnable)
         self._sample_later(footprint)
+
+
+def _judge_late(exec_: Exec, header: RingHeader, excess_s: float, cores: float) -> None:
+    """Judge an exec that has ended unobserved. Its sandbox is now `excess_s` over the exec's limit.
+
+    Other programs may have used that time after the exit. If that cannot be ruled out, and the exec
+    has run long enough to exceed its limit, the cluster has failed to judge it.
+    """
+    record = exec_.record
+    if excess_s > (time.time() - header.exit_s) * cores:
+        record.cpu_time_exceeded = True
+    elif (header.exit_s - record.start_time_s) * cores > record.cpu_time_ns / 1e9:
+        record.overloaded = True
 
 
 def _has_limit(exec_: Exec) -> bool:

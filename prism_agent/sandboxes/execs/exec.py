@@ -108,7 +108,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     has_variables: bool = False
     #: Seconds after which the supervisor ends the exec; 0 means no time limit.
     timeout_s: float = 0.0
-    #: It has reached that limit because it had to wait for a CPU.
+    #: It has reached that limit because it had to wait for a CPU, or its CPU time is unknown.
     overloaded: bool = False
     #: The CPU time after which the agent ends the exec; 0 means no limit.
     cpu_time_ns: _Amount = 0

@@ -1,6 +1,7 @@
 """Only the load of the node counts as a wait for a CPU, and can excuse a timeout."""
 
 import threading
+import time
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -76,6 +77,49 @@ async def test_the_verdict_on_a_busy_node(
         check(Result(status.exit_code, reason=status.reason), 10)
     assert raised.value.reason == reason
     assert raised.value.origin == origin
+
+
+@pytest.mark.parametrize("absence", ["restart", "standstill"])
+@pytest.mark.parametrize(
+    ("run_s", "used_s", "reason"),
+    [
+        pytest.param(0.5, 20, "", id="too short to exceed the limit"),
+        pytest.param(60, 8, "", id="the whole sandbox is below the limit"),
+        pytest.param(60, 50, "CPU_TIME_EXCEEDED", id="more than fits after the exit"),
+        pytest.param(60, 20, "NODE_OVERLOADED", id="before or after the exit"),
+    ],
+)
+def test_cpu_time_after_an_exit_that_the_agent_has_missed_is_not_charged(
+    tmp_path: Path, absence: str, run_s: float, used_s: int, reason: str
+) -> None:
+    exec_ = limited_exec(tmp_path)
+    exit_s = time.time() - 30
+    exec_.record.start_time_s = start_s = exit_s - run_s
+    exec_.record.cpu_start_ns = 0
+    exec_.header = header = Mock(
+        state=State.EXITED,
+        reason=Reason.NONE,
+        start_s=start_s,
+        exit_s=exit_s,
+        exit_code=0,
+        signal=0,
+    )
+    watcher = cpu.CpuWatcher(kill := Mock())
+    watcher.footprint = Mock(cpu_limit_cores=lambda: 1, cpu_ns=lambda: used_s * 10**9)
+    loop = Mock(time=lambda: 30)
+    loop.call_later.return_value.when.return_value = 0
+    with (
+        patch("asyncio.get_running_loop", return_value=loop),
+        patch.object(type(exec_), "refresh", return_value=header),
+    ):
+        if absence == "standstill":
+            watcher.watch(exec_)
+            _, check, *arguments = loop.call_later.call_args.args
+            check(*arguments)
+        watcher.end(exec_, header)
+    kill.assert_not_called()
+    assert (status := exec_.exit()) is not None
+    assert status.reason == reason
 
 
 @pytest.mark.parametrize(
