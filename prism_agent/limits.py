@@ -132,7 +132,7 @@ REPORT_STOPPING_S: Final = 0.25
 
 #: File calls in progress in one sandbox. Each has its own thread.
 FILE_CALLS_MAX: Final = 32
-#: The same for all sandboxes of the node together. Further ones are told to retry.
+#: The same for all sandboxes of the node together. Further ones wait.
 FILE_CALLS_NODE_MAX: Final = 128
 #: A directory with more entries cannot be listed.
 LIST_ENTRIES_MAX: Final = 10_000
@@ -174,7 +174,7 @@ FILE_CALLS_END_S: Final = 5.0
 
 #: Connections to ports of one sandbox. Each connection may buffer about 500 KiB.
 FORWARDS_MAX: Final = 256
-#: The same for all sandboxes of the node together. Further ones are told to retry.
+#: The same for all sandboxes of the node together. Further ones wait.
 FORWARDS_NODE_MAX: Final = 1024
 #: Data from the sandbox that the agent buffers for one connection. The kernel buffers the rest.
 FORWARD_BYTES: Final = 128 * 1024

@@ -21,7 +21,7 @@ class ArchiveService(FileService):
         self, request: sandbox_pb2.ReadArchiveRequest, context: _Context
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Stream a file or a directory as an archive."""
-        async with self._read(request.sandbox) as call:
+        async with self._read(request.sandbox, context) as call:
             async for part in call.read_archive(request):
                 yield part
 

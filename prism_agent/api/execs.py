@@ -170,14 +170,10 @@ class AgentService(PortService):
         if (gate := self._sandboxes.histories.gate(start.sandbox)) is not None:
             command = GatedCommand(gate, start.received)
             with closing(command), command.execs.keeping_output(start):
-                try:
-                    async for response in self._exec_gated(command, start, request_iterator):
-                        yield response
-                except InvalidArgumentError:  # "unknown user" reveals the content of /etc/passwd
-                    await gate.release_read()
-                    raise
+                async for response in self._exec_gated(command, start, request_iterator, context):
+                    yield response
             return
-        execs = await self._prepare(start)
+        execs = await self._prepare(start, context)
         with execs.keeping_output(start):
             exec_ = await execs.start(start)
             started = _started_response(exec_)
@@ -194,14 +190,15 @@ class AgentService(PortService):
             async for response in responses:
                 yield response
 
-    async def _prepare(self, start: sandbox_pb2.ExecStart) -> ExecManager:
+    async def _prepare(self, start: sandbox_pb2.ExecStart, context: _Context) -> ExecManager:
         """Return the execs of a sandbox, as soon as it can take a command."""
         if not start.helper:
             await self._sandboxes.wait_for_server(start.sandbox, start.request_id)
         await self._sandboxes.histories.wait_for_files(start.sandbox)
         execs = self._sandboxes.execs(start.sandbox)
         if start.session and (uid := await execs.find_uid(start.user)):
-            await make_user_directory(partial(self._sandboxes.open_files, start.sandbox), uid)
+            open_files = partial(self._sandboxes.open_files, start.sandbox, context)
+            await make_user_directory(open_files, uid)
         return execs
 
     async def _exec_gated(
@@ -209,8 +206,9 @@ class AgentService(PortService):
         command: GatedCommand,
         start: sandbox_pb2.ExecStart,
         requests: AsyncIterator[sandbox_pb2.ExecRequest],
+        context: _Context,
     ) -> AsyncIterator[Any]:
-        exec_ = await command.start(start, partial(self._prepare, start))
+        exec_ = await command.start(start, partial(self._prepare, start, context))
         await command.release_start(exec_, start)
         started = _started_response(exec_)
         can_inline = start.inline_result and not start.received.run

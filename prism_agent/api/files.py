@@ -43,9 +43,11 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
 
-    def _read(self, sandbox_id: str, user: str = "") -> AbstractAsyncContextManager[Files]:
+    def _read(
+        self, sandbox_id: str, context: _Context, user: str = ""
+    ) -> AbstractAsyncContextManager[Files]:
         """Run a file call that changes nothing. The sandbox may be stopped."""
-        return self._sandboxes.open_files(sandbox_id, user, accepts_stopped=True)
+        return self._sandboxes.open_files(sandbox_id, context, user, accepts_stopped=True)
 
     async def _change(
         self,
@@ -60,15 +62,13 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         if (gate := self._sandboxes.histories.gate(request.sandbox)) is None:
             return await self._record(request, context, step, work)
         key = key_of(request.request_id or generate_id("rq"), *step)
-        async with gate.turn(key):
+
+        async def admit() -> None:
             async with _or_pending(context):
                 await gate.admit(key)
-            try:
-                response = await self._record(request, context, step, work, key)
-            except PrismError as error:
-                if error.origin != "cluster":  # the error reveals the state of the files
-                    await (gate.release() if key in gate.ledger.finished else gate.release_read())
-                raise
+
+        async with gate.scope(admit, key):
+            response = await self._record(request, context, step, work, key)
         # Without a request id, a repeat would run again.
         async with _or_pending(context) if request.request_id else contextlib.nullcontext():
             await gate.release(key)
@@ -83,7 +83,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         work: Callable[[Files], Awaitable[_Response]],
         key: int = 0,
     ) -> _Response:
-        opening = self._sandboxes.open_files(request.sandbox, getattr(request, "user", ""))
+        opening = self._sandboxes.open_files(request.sandbox, context, getattr(request, "user", ""))
         if (history := self._sandboxes.histories.find(request.sandbox)) is None:
             async with opening as call:
                 return await work(call)
@@ -119,7 +119,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         split_path(request.path, "path")
         if request.offset < 0:
             raise InvalidArgumentError("offset: must not be negative", field="offset")
-        async with self._read(request.sandbox, request.user) as call:
+        async with self._read(request.sandbox, context, request.user) as call:
             async for data in call.read(request.path, request.offset):
                 yield sandbox_pb2.ReadFileResponse(data=data)
 
@@ -147,7 +147,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         self, request: sandbox_pb2.ListFilesRequest, context: _Context
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
-        async with self._read(request.sandbox, request.user) as call:
+        async with self._read(request.sandbox, context, request.user) as call:
             files = await call.list_directory(request.path, request.with_attributes)
         return sandbox_pb2.ListFilesResponse(files=files)
 
@@ -155,7 +155,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         self, request: sandbox_pb2.StatFileRequest, context: _Context
     ) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and times of a path."""
-        async with self._read(request.sandbox, request.user) as call:
+        async with self._read(request.sandbox, context, request.user) as call:
             return await call.describe(request.path, request.with_attributes)
 
     async def MakeDirectory(

@@ -65,10 +65,12 @@ class PortService(ArchiveService):
         timer.cancel()
         return forward
 
-    async def _find_forward(self, start: sandbox_pb2.ForwardPortStart) -> PortForward:
+    async def _find_forward(
+        self, start: sandbox_pb2.ForwardPortStart, context: _Context
+    ) -> PortForward:
         if not start.connection:
             _check_port(start.port, "start.port")
-            return await self._sandboxes.open_forward(start.sandbox, start.port)
+            return await self._sandboxes.open_forward(start.sandbox, start.port, context)
         if start.port:  # otherwise a ticket for a port could take the connection
             raise InvalidArgumentError("start.port: use 0 with a connection", field="start.port")
         if (start.sandbox, start.connection) not in self._accepted:
@@ -83,7 +85,7 @@ class PortService(ArchiveService):
         if first is None or first.WhichOneof("request") != "start":
             raise InvalidArgumentError("the first request must be start", field="start")
         start = first.start
-        async with await self._find_forward(start) as forward:
+        async with await self._find_forward(start, context) as forward:
             if not start.connection:
                 with _translate_errors():
                     await forward.connect(start.port)

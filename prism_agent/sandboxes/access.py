@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -22,13 +22,10 @@ from prism_agent.guest.ports.open_limits import (
     FILE_WATCHES,
     LISTENERS,
     DirectoryCounts,
-    OpenCount,
-    OpenLimit,
-    check_room,
 )
 from prism_agent.reconciler.model import UP, Phase, Sandbox
 from prism_agent.sandboxes import usage
-from prism_agent.sandboxes.connections import track
+from prism_agent.sandboxes.call_scope import CallKind, CallScope, Context
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
@@ -47,7 +44,6 @@ from prism_contract.errors import (
     DiskFullError,
     NotFoundError,
     NotServedError,
-    QueueFullError,
     SandboxGoneError,
     SandboxSavedError,
     WrongStateError,
@@ -94,6 +90,10 @@ class SandboxAccess:
         self._failed_reads = failed_reads
         self._stopped = stopped
         self._readiness = Readiness(state, failed_reads, self.execs, self._new_forward)
+        self._file_calls = CallKind(FILE_CALLS, is_use=True)
+        self._file_watches = CallKind(FILE_WATCHES, is_use=False)
+        self._forwards = CallKind(CONNECTIONS, is_use=True)
+        self._listeners = CallKind(LISTENERS, is_use=False)
 
     # ── execs, files and ports ──
 
@@ -108,9 +108,7 @@ class SandboxAccess:
             NotFoundError: The sandbox is not on this node.
             WrongStateError: The sandbox is not READY, or its runtime runs nothing.
         """
-        if running:
-            self._refuse_saved(sandbox_id)
-        return self._find(sandbox_id, frozenset({Phase.READY}) if running else None).execs
+        return (self._find_ready(sandbox_id) if running else self._find(sandbox_id, None)).execs
 
     def moved_s(self, sandbox_id: str) -> float:
         """Return the `Record.moved_s` of a sandbox. Fails like `execs`."""
@@ -132,12 +130,13 @@ class SandboxAccess:
 
     @contextlib.asynccontextmanager
     async def open_files(
-        self, sandbox_id: str, user: str = "", *, accepts_stopped: bool = False
+        self, sandbox_id: str, context: Context, user: str = "", *, accepts_stopped: bool = False
     ) -> AsyncIterator[Files]:
         """Run a new file call on a sandbox.
 
         Args:
             sandbox_id: Id of the sandbox.
+            context: The client's call, which waits for a place.
             user: The user whose permissions apply, in the format of `find_user`. Empty means root.
             accepts_stopped: Whether the sandbox may be stopped. The call must only read.
 
@@ -146,54 +145,46 @@ class SandboxAccess:
             WrongStateError: The sandbox is not running.
             NotServedError: The agent has no permission to open the sandbox's root directory.
             SandboxGoneError: The sandbox has ended.
-            QueueFullError: Too many file calls are in progress.
+            PrismError: As `CallKind.admit`.
         """
         phases = UP | {Phase.STOPPED} if accepts_stopped else UP
-        handle = self._find_for_files(sandbox_id, phases)
-        if handle.ready_wait is not None:
-            handle.ready_wait.has_only_image = False
-        self._check_room(
-            FILE_CALLS,
-            sandbox_id,
-            lambda each: max(
-                len(each.connections.file_calls), self._stopped.calls(each.record.sandbox_id)
-            ),
-        )
-        calls = handle.connections.file_calls
-        in_use = handle.execs.activity.in_use()
-        if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
-            call = track(_open_files(handle.running, user), calls, in_use)
-            try:
-                with self._failed_reads.explaining(handle):
-                    yield call
-            except DiskFullError:
-                # Wait for the end, so that the space of the unfinished file is freed.
-                await call.end()
-                raise
-            finally:
-                call.end()
-            return
-        async with self._stopped.open(handle) as (running, release):
-            self._find(sandbox_id, phases)  # it may have changed during the wait
-            call = track(_open_files(running, user), calls, in_use)
-            call.at_end.callback(lambda: call.end().add_done_callback(lambda _: release()))
-            try:
-                with self._failed_reads.explaining(handle):
-                    yield call
-            finally:
-                # Wait for the end, because the call has open files on the disk.
-                await call.end()
+        find = partial(self._find_for_files, sandbox_id, phases)
+        with await self._file_calls.admit(find, context) as scope:
+            handle = scope.handle
+            if handle.ready_wait is not None:
+                handle.ready_wait.has_only_image = False
+            calls = handle.connections.file_calls
+            if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
+                call = scope.hand_over(_open_files(handle.running, user), calls)
+                try:
+                    with self._failed_reads.explaining(handle):
+                        yield call
+                except DiskFullError:
+                    # Wait for the end, so that the space of the unfinished file is freed.
+                    await call.end()
+                    raise
+                finally:
+                    call.end()
+                return
+            async with self._stopped.open(handle) as (running, release):
+                self._find(sandbox_id, phases)  # it may have changed during the wait
+                call = scope.hand_over(_open_files(running, user), calls)
+                call.at_end.callback(lambda: call.end().add_done_callback(lambda _: release()))
+                try:
+                    with self._failed_reads.explaining(handle):
+                        yield call
+                finally:
+                    # Wait for the end, because the call has open files on the disk.
+                    await call.end()
 
     @contextlib.asynccontextmanager
     async def open_file_watch(self, sandbox_id: str) -> AsyncIterator[Files]:
         """Run a new file call that waits for changes. It does not count as use of the sandbox.
 
-        Raises the same errors as `open_files`.
+        Raises the same errors as `open_files`, but does not wait for a place.
         """
-        handle = self._find_for_files(sandbox_id, UP)
-        self._check_room(FILE_WATCHES, sandbox_id, lambda each: len(each.connections.file_watches))
-        watches = handle.connections.file_watches
-        call = track(_open_files(handle.running), watches, contextlib.nullcontext())
+        with self._file_watches.admit_now(handle := self._find_for_files(sandbox_id, UP)) as scope:
+            call = scope.hand_over(_open_files(handle.running), handle.connections.file_watches)
         try:
             yield call
         finally:
@@ -213,66 +204,55 @@ class SandboxAccess:
             raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
 
     def limit_uses(self) -> Iterator[LimitUse]:
-        """Yield how near the node or a project is to each limit of `_check_room`."""
-        sandboxes = self.reconciler.sandboxes
-        for name, limit, kind in (
-            ("file_calls", FILE_CALLS, "file_calls"),
-            ("file_watches", FILE_WATCHES, "file_watches"),
-            ("port_connections", CONNECTIONS, "forwards"),
-            ("reverse_forwards", LISTENERS, "listeners"),
-        ):
-            counts = Counter[str]()
-            for key, handle in self._state.handles.items():
-                if (opened := getattr(handle.connections, kind)) and key in sandboxes:
-                    counts[sandboxes[key].wanted.project] += len(opened)
-            yield limit.use(name, counts)
-        yield self.watched.limit_use()
+        """Yield how near the node or a project is to the limit of each kind of call."""
+        yield self._file_calls.places.used.limit_use("file_calls")
+        yield self._file_watches.places.used.limit_use("file_watches")
+        yield self._forwards.places.used.limit_use("port_connections")
+        yield self._listeners.places.used.limit_use("reverse_forwards")
+        yield self.watched.limit_use("watched_directories")
 
-    def _check_room(
-        self, share: OpenLimit, sandbox_id: str, count: Callable[[SandboxHandle], int]
-    ) -> None:
-        """Raise QueueFullError if a sandbox may not open another file call, watch or connection."""
-        handles = self._state.handles
-        sandboxes = self.reconciler.sandboxes
-        uses = (
-            OpenCount(each, sandboxes[each].wanted.project, number)
-            for each, handle in handles.items()
-            if (number := count(handle)) and each in sandboxes
-        )
-        check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
-
-    async def open_forward(self, sandbox_id: str, port: int) -> PortForward:
+    async def open_forward(
+        self, sandbox_id: str, port: int, context: Context | None = None
+    ) -> PortForward:
         """Return a new forward to a port of a sandbox. The caller must connect and close it.
+
+        Only a call with a `context` waits for a place.
 
         Raises:
             NotFoundError: The sandbox is not on this node.
             WrongStateError: The sandbox is not READY.
             NotServedError: The agent has no permission to enter the sandbox's network.
             SandboxGoneError: The sandbox has ended.
-            QueueFullError: Too many connections are open.
+            PrismError: As `CallKind.admit`.
         """
         await self.wait_for_server(sandbox_id)
         if (gate := self.histories.gate(sandbox_id)) is not None:
             self.execs(sandbox_id)  # fails unless the sandbox runs, and adopts its commands
             await gate.before_connecting()
-        if port in self._find(sandbox_id, None).connections.listeners:
-            raise port_closed_error(port)  # a public port must not lead to a client's machine
-        return self._new_forward(sandbox_id)
+
+        def find() -> SandboxHandle:
+            if port in self._find(sandbox_id, None).connections.listeners:
+                raise port_closed_error(port)  # a public port must not lead to a client's machine
+            return self._find_ready(sandbox_id)
+
+        return _connect(await self._forwards.admit(find, context))
 
     def _new_forward(self, sandbox_id: str) -> PortForward:
+        return _connect(self._forwards.admit_now(self._find_ready(sandbox_id)))
+
+    def _find_ready(self, sandbox_id: str) -> SandboxHandle:
         self._refuse_saved(sandbox_id)
-        handle = self._find(sandbox_id, frozenset({Phase.READY}))
-        self._check_room(CONNECTIONS, sandbox_id, lambda each: len(each.connections.forwards))
-        forward = _require_running(handle.running).guest.connect(handle.execs.link)
-        return track(forward, handle.connections.forwards, handle.execs.activity.in_use())
+        return self._find(sandbox_id, frozenset({Phase.READY}))
 
     @contextlib.asynccontextmanager
     async def listen(self, sandbox_id: str, port: int) -> AsyncIterator[Listener]:
         """Listen on a port of a sandbox: at once if it runs, and otherwise as soon as it does."""
         await self._state.fence.keep_isolated(sandbox_id)
         handle = self._find(sandbox_id, None)
-        self._check_room(LISTENERS, sandbox_id, lambda each: len(each.connections.listeners))
-        with contextlib.closing(Listener(handle, port)) as listener:
+        with (
+            self._listeners.admit_now(handle),
+            contextlib.closing(Listener(handle, port)) as listener,
+        ):
             await self.histories.before_opening(sandbox_id)
             self._find(sandbox_id, None)  # it may have been deleted during the wait
             if self.reconciler.sandboxes[sandbox_id].phase in (Phase.READY, Phase.STARTING):
@@ -288,9 +268,9 @@ class SandboxAccess:
         try:
             while self._find(sandbox_id, None) is handle:
                 limit = CONNECTIONS if len(forwards) < FEW_CONNECTIONS else ACCEPTED
-                with contextlib.suppress(QueueFullError):
-                    self._check_room(limit, sandbox_id, lambda it: len(it.connections.forwards))
-                    return track(forward, forwards, handle.execs.activity.in_use())
+                project = handle.record.wanted.project
+                if not self._forwards.places.used.find_shortage(project, sandbox_id, limit=limit):
+                    return self._forwards.admit_now(handle).hand_over(forward, forwards)
                 await asyncio.sleep(limit.retry_after_s)
             raise SandboxGoneError("the sandbox ended")
         finally:
@@ -473,6 +453,13 @@ def _require_running(running: RunningSandbox | None) -> RunningSandbox:
     if running is None:
         raise SandboxGoneError("the sandbox ended")
     return running
+
+
+def _connect(scope: CallScope) -> PortForward:
+    with scope:
+        handle = scope.handle
+        forward = _require_running(handle.running).guest.connect(handle.execs.link)
+        return scope.hand_over(forward, handle.connections.forwards)
 
 
 def _open_files(running: RunningSandbox | None, user: str = "") -> Files:

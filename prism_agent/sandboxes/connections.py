@@ -1,14 +1,12 @@
 """The file calls and port forwards of one sandbox, which must end when the sandbox ends."""
 
 import asyncio
-from contextlib import AbstractContextManager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from prism_agent import limits
 from prism_agent.guest.files.base import Files
 from prism_agent.guest.ports.forward import PortForward
-
-_Opened = TypeVar("_Opened", Files, PortForward)
+from prism_contract.errors import SandboxGoneError
 
 
 class Listening(Protocol):
@@ -27,7 +25,7 @@ class Listening(Protocol):
 class Connections:
     """The file calls, watches and port forwards that clients have open in a sandbox."""
 
-    __slots__ = ("file_calls", "file_watches", "forwards", "listeners")
+    __slots__ = ("file_calls", "file_watches", "forwards", "listeners", "waiting")
 
     def __init__(self) -> None:
         #: File calls hold files of the sandbox open, and open files keep its disk in use.
@@ -38,6 +36,8 @@ class Connections:
         self.forwards: set[PortForward] = set()
         #: By port. They outlive a guest.
         self.listeners: dict[int, Listening] = {}
+        #: The turns of the calls that wait for a place.
+        self.waiting: set[asyncio.Future[None]] = set()
 
     async def listen_again(self) -> None:
         """Open the ports of the listeners, in a guest that has just begun to run."""
@@ -45,11 +45,15 @@ class Connections:
             await asyncio.gather(*(each.reopen() for each in self.listeners.values()))
 
     async def close(self, why: str = "") -> None:
-        """End all file calls and port forwards, and wait until the file calls have ended.
+        """End all file calls and forwards, also waiting ones. Wait until their files are closed.
 
         Args:
             why: The error message for the callers; by default, that the sandbox ended.
         """
+        # These come first. Otherwise they would get the places of the others.
+        for turn in self.waiting:
+            if not turn.done():
+                turn.set_exception(SandboxGoneError(why or "the sandbox ended"))
         for listener in self.listeners.values():
             listener.suspend()
         for forward in list(self.forwards):
@@ -57,11 +61,3 @@ class Connections:
         closing = [call.end(why) for call in (*self.file_calls, *self.file_watches)]
         if closing:
             await asyncio.wait(closing, timeout=limits.FILE_CALLS_END_S)
-
-
-def track(opened: _Opened, members: set[_Opened], in_use: AbstractContextManager[None]) -> _Opened:
-    """Track a file call or a forward in `members`, and count the sandbox as used until it ends."""
-    members.add(opened)
-    opened.at_end.callback(members.discard, opened)
-    opened.at_end.enter_context(in_use)
-    return opened

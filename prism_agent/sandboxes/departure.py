@@ -48,7 +48,8 @@ class DepartureHandler:
 def _is_busy(handle: SandboxHandle) -> bool:
     """Return whether a call runs that ends by itself, unlike a terminal or a server."""
     running = (each.record for each in handle.execs.last_running())
-    return bool(handle.connections.file_calls or handle.execs.owed_results) or any(
+    connections = handle.connections
+    return bool(connections.file_calls or connections.waiting or handle.execs.owed_results) or any(
         not (it.helper or it.detached or it.terminal or it.restarts or it.exec_id == MAIN_ID)
         for it in running
     )

@@ -60,11 +60,6 @@ class StoppedFiles:
         self._dependencies = dependencies
         self._opened: dict[str, _Opened] = {}
 
-    def calls(self, sandbox_id: str) -> int:
-        """Return how many calls use the files of a stopped sandbox, or wait for them."""
-        opened = self._opened.get(sandbox_id)
-        return 0 if opened is None else opened.calls
-
     @contextlib.asynccontextmanager
     async def open(
         self, handle: SandboxHandle

@@ -94,7 +94,7 @@ _INPUT = "security/untrusted-input"
         ("limits", f"node: {agent.FILE_WATCHES_MAX}, 192 and {agent.FILE_WATCHES_NODE_MAX};"),
         ("limits", f"they cover {agent.WATCHED_DIRECTORIES_SANDBOX_MAX:,}, 75,000"),
         ("limits", f"and {agent.WATCHED_DIRECTORIES_NODE_MAX:,} directories"),
-        ("limits", f"node: {agent.FORWARDS_MAX}, 768 and {agent.FORWARDS_NODE_MAX:,} |"),
+        ("limits", f"node: {agent.FORWARDS_MAX}, 768 and {agent.FORWARDS_NODE_MAX:,}. "),
         ("virtual-machines", f"it can use {qemu.OVERHEAD_BYTES[qemu.EMULATION] // MIB} MiB"),
         ("virtual-machines", f"A save may take {SAVE_S:g} s"),
     ],

@@ -2,11 +2,11 @@
 
 import threading
 from collections import Counter
-from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from prism_agent import limits
 from prism_contract.errors import QueueFullError
+from prism_contract.limits import MIB
 from prism_daemon_base.limit_use import LimitUse, fullest
 
 
@@ -33,11 +33,6 @@ class OpenLimit(NamedTuple):
         """
         return self.node_max * 3 // 4
 
-    def use(self, name: str, by_project: Mapping[str, int]) -> LimitUse:
-        """Return the use of the node or of a project, whichever is nearer to its limit."""
-        uses = [LimitUse(name, it, self.project_max, key) for key, it in by_project.items() if key]
-        return fullest((LimitUse(name, sum(by_project.values()), self.node_max), *uses))
-
 
 CONNECTIONS: Final = OpenLimit(
     "connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX
@@ -55,98 +50,86 @@ FILE_CALLS: Final = OpenLimit("file calls", limits.FILE_CALLS_MAX, limits.FILE_C
 FILE_WATCHES: Final = OpenLimit(
     "watches of directories", limits.FILE_WATCHES_MAX, limits.FILE_WATCHES_NODE_MAX, 5.0
 )
+#: The memory of the calls that wait for a place of one kind, in bytes. A sandbox has room for about
+#: 8,000 small calls, or 120 uploads whose first message is as large as possible.
+WAITING_BYTES: Final = OpenLimit("waiting calls", 128 * MIB, 512 * MIB)
 WATCHED_DIRECTORIES: Final = OpenLimit(
     "watched directories",
     limits.WATCHED_DIRECTORIES_SANDBOX_MAX,
     limits.WATCHED_DIRECTORIES_NODE_MAX,
     5.0,
 )
-_NODE: Final = ("on this node", "")
-_PROJECT: Final = "in sandboxes of the project on this node"
 
 
-class OpenCount(NamedTuple):
-    """How many resources of one kind a sandbox has open. An empty `project` is the default one."""
+class OpenCounts:
+    """Counts one kind of open resource, for each sandbox, for each project, and on the node.
 
-    sandbox_id: str
-    project: str
-    number: int
+    The default project has the empty name.
 
-
-def check_room(limit: OpenLimit, sandbox_id: str, project: str, uses: Iterable[OpenCount]) -> None:
-    """Check that a sandbox may open one more resource of a kind.
-
-    Args:
+    Attributes:
         limit: The kind of resource, with its limits.
-        sandbox_id: The sandbox.
-        project: The sandbox's project.
-        uses: The open resources of this kind, for each sandbox of the node.
-
-    Raises:
-        QueueFullError: Too many are open.
+        total: The count of the node.
+        projects: The counts that are not 0, by project.
+        sandboxes: The same, by the id of the sandbox.
     """
-    in_sandbox = in_project = on_node = 0
-    for use in uses:
-        on_node += use.number
-        if use.project == project:
-            in_project += use.number
-        if use.sandbox_id == sandbox_id:
-            in_sandbox += use.number
-    if in_sandbox >= limit.sandbox_max or on_node >= limit.node_max:
-        problem = (
-            f"{limit.name}: {in_sandbox} are open in this sandbox, and {on_node} on its node; the "
-            f"maximum is {limit.sandbox_max} and {limit.node_max}"
-        )
-    elif project and in_project >= limit.project_max:
-        problem = (
-            f"{limit.name}: {in_project} are open in sandboxes of the project on this node, which "
-            "is the maximum"
-        )
-    else:
-        return
-    raise QueueFullError(problem, retry_after_s=limit.retry_after_s)
+
+    def __init__(self, limit: OpenLimit) -> None:
+        self.limit = limit
+        self.total = 0
+        self.projects = Counter[str]()
+        self.sandboxes = Counter[str]()
+
+    def find_shortage(
+        self, project: str, sandbox_id: str, number: int = 1, limit: OpenLimit | None = None
+    ) -> str | None:
+        """Return where `number` more would exceed the limit, as a phrase; None if they fit."""
+        limit = limit or self.limit
+        if self.sandboxes[sandbox_id] + number > limit.sandbox_max:
+            return "in this sandbox"
+        if self.total + number > limit.node_max:
+            return "on this node"
+        if project and self.projects[project] + number > limit.project_max:
+            return "in sandboxes of the project on this node"
+        return None
+
+    def add(self, project: str, sandbox_id: str, change: int) -> None:
+        """Add `change` to the count of a sandbox."""
+        self.total += change
+        for counts, key in ((self.projects, project), (self.sandboxes, sandbox_id)):
+            if number := counts.pop(key, 0) + change:
+                counts[key] = number
+
+    def limit_use(self, name: str) -> LimitUse:
+        """Return the use of the node or of a project, whichever is nearer to its limit."""
+        limit = self.limit
+        projects = self.projects.items()
+        uses = [LimitUse(name, it, limit.project_max, key) for key, it in projects if key]
+        return fullest((LimitUse(name, self.total, limit.node_max), *uses))
 
 
-class DirectoryCounts:
+class DirectoryCounts(OpenCounts):
     """Counts and limits the watched directories on the node. Thread-safe."""
 
     def __init__(self) -> None:
+        super().__init__(WATCHED_DIRECTORIES)
         self._lock = threading.Lock()
-        #: The counts, by scope (a phrase for error messages) and the name of the sandbox or
-        #: project.
-        self._counts: Counter[tuple[str, str]] = Counter()
 
-    @property
-    def total(self) -> int:
-        """The number of watched directories on the whole node."""
-        return self._counts[_NODE]
-
-    def limit_use(self) -> LimitUse:
-        """Return how near the node or a project is to its limit."""
+    def limit_use(self, name: str) -> LimitUse:
+        """Return the use of the node or of a project, whichever is nearer to its limit."""
         with self._lock:
-            counts = {name: it for (scope, name), it in self._counts.items() if scope == _PROJECT}
-            counts[""] = self.total - sum(counts.values())
-        return WATCHED_DIRECTORIES.use("watched_directories", counts)
+            return super().limit_use(name)
 
     def add(self, project: str, sandbox_id: str, change: int) -> None:
-        """Add `change` to the count of a sandbox. An empty `project` is the default one.
+        """Add `change` to the count of a sandbox.
 
         Raises:
             QueueFullError: The number of watched directories would exceed a limit.
         """
-        limit = WATCHED_DIRECTORIES
-        maximums = {("in this sandbox", sandbox_id): limit.sandbox_max, _NODE: limit.node_max}
-        if project:
-            maximums[_PROJECT, project] = limit.project_max
         with self._lock:
-            for key, maximum in maximums.items():
-                if change > 0 and self._counts[key] + change > maximum:
-                    raise QueueFullError(
-                        f"{self._counts[key]} directories are watched {key[0]}, which is the "
-                        "maximum: end other watches, or watch a smaller directory",
-                        retry_after_s=limit.retry_after_s,
-                    )
-            for key in maximums:
-                self._counts[key] += change
-                if not self._counts[key]:
-                    del self._counts[key]
+            if change > 0 and (where := self.find_shortage(project, sandbox_id, change)):
+                raise QueueFullError(
+                    f"too many directories are watched {where}: end other watches, or watch a "
+                    "smaller directory",
+                    retry_after_s=self.limit.retry_after_s,
+                )
+            super().add(project, sandbox_id, change)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from signal import SIGKILL
 from typing import Any, Final
 
@@ -40,6 +41,8 @@ class GatedCommand:
         self.execs = gate.recorder.handle.execs
         self._comparison = Comparison(received, gate.writer.run)
         self._is_released = False
+        #: The command as the ledger names it; None unless this call adds it to the ledger.
+        self._text: str | None = None
 
     def close(self) -> None:
         """Mark the command as answered. A drain waits for all unanswered commands."""
@@ -58,34 +61,38 @@ class GatedCommand:
         # Each run of a request has the same id, so clients can still name the command.
         name = f"{start.request_id} {request_digest(start)}"
         exec_id = f"ex-{hashlib.blake2b(name.encode(), digest_size=10).hexdigest()}"
-        async with gate.turn(key := key_of(exec_id)):
+        key = key_of(exec_id)
+        async with gate.scope(partial(self._admit, start, exec_id), key):
             try:
-                return await self._start(start, exec_id, prepare)
+                return await self._start(start, exec_id, await prepare())
             finally:
                 if self.execs.find(exec_id) is None:
                     gate.ledger.drop(key)
 
-    async def _start(
-        self, start: pb.ExecStart, exec_id: str, prepare: Callable[[], Awaitable[ExecManager]]
-    ) -> Exec:
+    async def _admit(self, start: pb.ExecStart, exec_id: str) -> None:
         gate = self._gate
         key = key_of(exec_id)
         if self.execs.find(exec_id) is not None:
-            return await (await prepare()).start(start, exec_id)
+            return
         if start.helper or start.restarts:
             await (gate.admit() if start.helper else gate.admit(key, ignores_losses=True))
-            return await (await prepare()).start(start, exec_id)
-        text = await gate.writer.name_call(_argv_of(start))
+            return
+        self._text = await gate.writer.name_call(_argv_of(start))
         await gate.admit(key)
         if self._received.run and key not in gate.ledger.in_doubt and gate.can_change_outside:
             # Its client knows of a first run, so a replica may have lost the last checkpoint.
-            await gate.fail(messages.describe(Loss(calls=(Call(key, text, Exposure.NETWORK),))))
-        execs = await prepare()
+            call = Call(key, self._text, Exposure.NETWORK)
+            await gate.fail(messages.describe(Loss(calls=(call,))))
+
+    async def _start(self, start: pb.ExecStart, exec_id: str, execs: ExecManager) -> Exec:
+        gate = self._gate
+        if self._text is None:
+            return await execs.start(start, exec_id)
         exposure = _exposure_of(start)
         if exposure is Exposure.NONE:
             execs.owed_results.add(self)  # its step may keep only a part of the result
             exposure = Exposure.NETWORK if gate.can_change_outside else exposure
-        await gate.begin(key, text, exposure, is_retry=bool(self._received.run))
+        await gate.begin(key_of(exec_id), self._text, exposure, is_retry=bool(self._received.run))
         await gate.writer.wait_for_files()
         return await execs.start(start, exec_id)
 

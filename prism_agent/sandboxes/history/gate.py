@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
@@ -92,6 +93,28 @@ class OutputGate:
         #: Whether the proxy has given the sandbox a connection that later commands may still use.
         self._has_sent = False
 
+    @contextlib.asynccontextmanager
+    async def scope(
+        self, admit: Callable[[], Awaitable[None]], key: int = 0
+    ) -> AsyncIterator[None]:
+        """Admit a call that can see the sandbox's files, and release its error.
+
+        An error such as "unknown user" shows the state of the files, so it waits like a result.
+
+        Args:
+            admit: Returns if the call may run.
+            key: The idempotency key. The attempts of one call take turns.
+        """
+        async with self.turn(key) if key else contextlib.nullcontext():
+            await admit()
+            try:
+                yield
+            except PrismError as error:
+                if error.origin != "cluster":
+                    has_step = key in self.ledger.finished
+                    await (self.release() if has_step else self.release_read(may_fail=True))
+                raise
+
     # ── the policies without an idempotency key ──
 
     @contextlib.asynccontextmanager
@@ -105,13 +128,12 @@ class OutputGate:
             exec_id: The command that the call asks about, if it is only one.
             is_copy: Whether it copies the whole disk, which also a paused machine allows.
         """
-        await self._enter(policy, exec_id)
-        try:
+        if policy in (Policy.READ, Policy.READ_DISK):
+            async with self.scope(partial(self._enter, policy, exec_id)):
+                yield
+        else:
+            await self._enter(policy, exec_id)
             yield
-        except PrismError:
-            if policy in (Policy.READ, Policy.READ_DISK):  # the error shows the state of the files
-                await self.release_read(may_fail=True)
-            raise
         await self._leave(policy, may_fail=not is_copy)
 
     async def streaming(

@@ -1,7 +1,6 @@
 """File calls, on a running and on a stopped sandbox."""
 
 import asyncio
-import contextlib
 import hashlib
 import os
 from collections.abc import AsyncIterator
@@ -419,20 +418,50 @@ async def test_large_file_needs_constant_memory(agent: AgentProcess, sandbox: st
     assert peak - before < 48 << 20
 
 
-@one_runtime
-async def test_too_many_concurrent_file_calls_are_refused(
-    agent: AgentProcess, sandbox: str, narrow_stub: Any
-) -> None:
+async def hold_all_places(agent: AgentProcess, sandbox: str, narrow_stub: Any) -> list[Any]:
+    """Return downloads that take all places of a sandbox, because nobody reads them."""
     await write(agent, sandbox, "/workspace/f", (bytes(1 << 20) for _ in range(30)))
     request = sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="/workspace/f")
     calls = [narrow_stub.ReadFile(request) for _ in range(32)]
     for each in calls:
         await each.read()
-    assert (await failure(describe(agent, sandbox, "/"))).status_code is FULL
-    for each in calls:
+    return calls
+
+
+async def wait_in_vain(agent: AgentProcess, sandbox: str) -> None:
+    """Make a call that finds no place within its timeout, so that earlier ones wait by now."""
+    request = sandbox_pb2.MakeDirectoryRequest(sandbox=sandbox, path="/workspace/late")
+    error = await failure(agent.stub.MakeDirectory(request, timeout=1))
+    assert error.status_code in (FULL, grpc.StatusCode.DEADLINE_EXCEEDED)
+
+
+@one_runtime
+async def test_file_calls_wait_for_a_place_within_their_timeout(
+    agent: AgentProcess, sandbox: str, narrow_stub: Any
+) -> None:
+    downloads = await hold_all_places(agent, sandbox, narrow_stub)
+    paths = [f"/workspace/{number}" for number in range(40)]
+    writes = asyncio.gather(*(write(agent, sandbox, it, b"x") for it in paths))
+    await wait_in_vain(agent, sandbox)
+    assert not writes.done()
+    downloads.pop().cancel()  # one place is enough for all
+    await writes
+    assert sorted(await names(agent, sandbox, "/workspace")) == sorted(
+        ["f", *map(os.path.basename, paths)]
+    )
+    for each in downloads:
         each.cancel()
 
-    while True:
-        with contextlib.suppress(grpc.aio.AioRpcError):
-            await describe(agent, sandbox, "/")
-            return
+
+@one_runtime
+async def test_waiting_file_calls_end_with_their_sandbox(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str, narrow_stub: Any
+) -> None:
+    downloads = await hold_all_places(agent, sandbox, narrow_stub)
+    async with asyncio.TaskGroup() as tasks:
+        waiting = tasks.create_task(failure(write(agent, sandbox, "/workspace/new", b"x")))
+        await wait_in_vain(agent, sandbox)
+        await control_plane.delete(sandbox, grace_s=0.0)
+    assert waiting.result().reason == "SANDBOX_GONE"
+    for each in downloads:
+        each.cancel()

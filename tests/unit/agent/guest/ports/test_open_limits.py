@@ -2,34 +2,29 @@
 
 import pytest
 
-from prism_agent.guest.ports.open_limits import CONNECTIONS, DirectoryCounts, OpenCount, check_room
+from prism_agent.guest.ports.open_limits import CONNECTIONS, DirectoryCounts, OpenCounts
 from prism_contract.errors import QueueFullError
 
 
-def open_all(project: str) -> list[OpenCount]:
+def open_all(project: str) -> OpenCounts:
     """Open as much as possible in twenty sandboxes of a project."""
-    uses = [OpenCount(f"{project}-{number}", project, 0) for number in range(20)]
-    for place in range(20):
-        while True:
-            try:
-                check_room(CONNECTIONS, uses[place].sandbox_id, project, uses)
-            except QueueFullError:
-                break
-            uses[place] = uses[place]._replace(number=uses[place].number + 1)
-    return uses
+    counts = OpenCounts(CONNECTIONS)
+    for number in range(20):
+        while not counts.find_shortage(project, f"{project}-{number}"):
+            counts.add(project, f"{project}-{number}", 1)
+    return counts
 
 
 def test_a_project_leaves_some_for_others() -> None:
-    uses = open_all("red")
-    assert uses[0].number == CONNECTIONS.sandbox_max
-    assert sum(use.number for use in uses) == 768
-    with pytest.raises(QueueFullError, match="of the project"):
-        check_room(CONNECTIONS, "red-19", "red", uses)
-    check_room(CONNECTIONS, "blue-0", "blue", uses)
+    counts = open_all("red")
+    assert counts.sandboxes["red-0"] == CONNECTIONS.sandbox_max
+    assert counts.limit_use("ports") == ("ports", 768, 768, "red")
+    assert counts.find_shortage("red", "red-19") == "in sandboxes of the project on this node"
+    assert counts.find_shortage("blue", "blue-0") is None
 
 
 def test_the_default_project_may_use_all() -> None:
-    assert sum(use.number for use in open_all("")) == CONNECTIONS.node_max
+    assert open_all("").total == CONNECTIONS.node_max
 
 
 def test_watched_directories_are_limited_for_a_sandbox_a_project_and_the_node() -> None:

@@ -128,17 +128,21 @@ def test_exchanged_directories_are_listed_again(watched: Watched) -> None:
 @pytest.mark.parametrize(
     ("limit", "error", "text"),
     [
-        ("WATCHED_DIRECTORIES_NODE_MAX", QueueFullError, "3 directories are watched on this node"),
+        ("WATCHED_DIRECTORIES_NODE_MAX", QueueFullError, "directories are watched on this node"),
         ("WATCHED_DIRECTORIES_MAX", WrongStateError, "more than 3 directories"),
         ("WATCH_DEPTH_MAX", WrongStateError, "nested deeper than 3"),
     ],
 )
 def test_limits_are_errors(
-    watched: Watched, monkeypatch: pytest.MonkeyPatch, limit: str, error: type, text: str
+    watched: Watched,
+    count: DirectoryCounts,
+    monkeypatch: pytest.MonkeyPatch,
+    limit: str,
+    error: type,
+    text: str,
 ) -> None:
     monkeypatch.setattr(limits, limit, 3)
-    share = WATCHED_DIRECTORIES._replace(node_max=limits.WATCHED_DIRECTORIES_NODE_MAX)
-    monkeypatch.setattr("prism_agent.guest.ports.open_limits.WATCHED_DIRECTORIES", share)
+    count.limit = WATCHED_DIRECTORIES._replace(node_max=limits.WATCHED_DIRECTORIES_NODE_MAX)
     (watched.path / "a/b/c/d/e").mkdir(parents=True)
     with pytest.raises(error, match=text):
         watched.events()
