@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from functools import partial
 from signal import SIGKILL
 from typing import Any, Final
 
@@ -61,13 +60,24 @@ class GatedCommand:
         # Each run of a request has the same id, so clients can still name the command.
         name = f"{start.request_id} {request_digest(start)}"
         exec_id = f"ex-{hashlib.blake2b(name.encode(), digest_size=10).hexdigest()}"
-        key = key_of(exec_id)
-        async with gate.scope(partial(self._admit, start, exec_id), key):
+
+        async def admit() -> None:
+            try:
+                await self._admit(start, exec_id)
+            except BaseException:
+                self._drop_unless_started(exec_id)
+                raise
+
+        async with gate.scope(admit, key_of(exec_id)):
             try:
                 return await self._start(start, exec_id, await prepare())
             finally:
-                if self.execs.find(exec_id) is None:
-                    gate.ledger.drop(key)
+                self._drop_unless_started(exec_id)
+
+    def _drop_unless_started(self, exec_id: str) -> None:
+        """Forget a command that has never run. During a turn, `launch_failed` leaves it."""
+        if self.execs.find(exec_id) is None:
+            self._gate.ledger.drop(key_of(exec_id))
 
     async def _admit(self, start: pb.ExecStart, exec_id: str) -> None:
         gate = self._gate

@@ -13,7 +13,7 @@ from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.sandboxes.history.gate import OutputGate
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.writer import StepWriter
-from prism_contract.errors import SandboxRestoredError
+from prism_contract.errors import PrismError, SandboxRestoredError
 
 
 @pytest.fixture
@@ -66,6 +66,17 @@ async def test_a_command_with_a_network_does_not_run_again_if_its_checkpoint_is_
     with pytest.raises(SandboxRestoredError, match="over the network"):
         await command.start(pb.ExecStart(argv=["curl"]), AsyncMock(return_value=execs))
     execs.start.assert_not_called()
+
+
+@pytest.mark.parametrize(("reason", "waits"), [("SERVER_NOT_READY", True), ("QUEUE_FULL", False)])
+async def test_an_error_of_a_command_waits_for_the_steps_if_it_shows_the_files(
+    gate: OutputGate, recorder: MagicMock, reason: str, *, waits: bool
+) -> None:
+    command = GatedCommand(gate, pb.ReceivedOutput())
+    prepare = AsyncMock(side_effect=PrismError("it has failed", reason=reason))
+    with pytest.raises(PrismError, match="it has failed"):
+        await command.start(pb.ExecStart(argv=["true"]), prepare)
+    assert recorder.writer.wait_for_copies.called == waits
 
 
 async def test_a_command_that_never_starts_is_forgotten_without_its_caller(
