@@ -55,11 +55,13 @@ class CallScope:
     def hand_over(self, opened: _Opened, members: set[_Opened]) -> _Opened:
         """Keep the place until a file call or a forward ends, and keep that in `members` as long.
 
-        So the end of a sandbox frees the place, even if the call's client does not read.
+        `Connections.close` also frees the place, because the call's client may never read again.
         """
         members.add(opened)
         opened.at_end.callback(members.discard, opened)
-        opened.at_end.enter_context(self._held.pop_all())
+        held = opened.at_end.enter_context(self._held.pop_all())
+        self.handle.connections.places.add(held)
+        held.callback(self.handle.connections.places.discard, held)
         return opened
 
 

@@ -1,6 +1,7 @@
 """The file calls and port forwards of one sandbox, which must end when the sandbox ends."""
 
 import asyncio
+from contextlib import ExitStack
 from typing import Protocol
 
 from prism_agent import limits
@@ -25,7 +26,7 @@ class Listening(Protocol):
 class Connections:
     """The file calls, watches and port forwards that clients have open in a sandbox."""
 
-    __slots__ = ("file_calls", "file_watches", "forwards", "listeners", "waiting")
+    __slots__ = ("file_calls", "file_watches", "forwards", "listeners", "places", "waiting")
 
     def __init__(self) -> None:
         #: File calls hold files of the sandbox open, and open files keep its disk in use.
@@ -36,6 +37,8 @@ class Connections:
         self.forwards: set[PortForward] = set()
         #: By port. They outlive a guest.
         self.listeners: dict[int, Listening] = {}
+        #: The places of the file calls, watches and forwards. Closing one frees it.
+        self.places: set[ExitStack] = set()
         #: The turns of the calls that wait for a place.
         self.waiting: set[asyncio.Future[None]] = set()
 
@@ -59,5 +62,7 @@ class Connections:
         for forward in list(self.forwards):
             forward.end()
         closing = [call.end(why) for call in (*self.file_calls, *self.file_watches)]
+        for place in list(self.places):
+            place.close()
         if closing:
             await asyncio.wait(closing, timeout=limits.FILE_CALLS_END_S)

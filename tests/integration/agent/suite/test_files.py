@@ -446,9 +446,7 @@ async def test_file_calls_wait_for_a_place_within_their_timeout(
     assert not writes.done()
     downloads.pop().cancel()  # one place is enough for all
     await writes
-    assert sorted(await names(agent, sandbox, "/workspace")) == sorted(
-        ["f", *map(os.path.basename, paths)]
-    )
+    assert {*await names(agent, sandbox, "/workspace")} == {"/workspace/f", *paths}
     for each in downloads:
         each.cancel()
 

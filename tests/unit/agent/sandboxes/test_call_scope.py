@@ -204,6 +204,18 @@ async def test_a_file_call_keeps_its_place_until_it_ends(node: Node) -> None:
     assert node.kind.places.used.total == len(members) == 0
 
 
+async def test_the_end_of_a_sandbox_frees_the_place_of_a_client_that_does_not_read(
+    node: Node,
+) -> None:
+    connections = node.handle("a").connections
+    forward = Mock(at_end=contextlib.ExitStack())
+    node.hold("a")[0].hand_over(forward, connections.forwards)
+    await connections.close()
+    assert node.kind.places.used.total == 0
+    forward.at_end.close()
+    assert node.kind.places.used.total == 0
+
+
 @pytest.mark.parametrize("seed", range(20))
 async def test_no_order_of_events_loses_a_place(node: Node, seed: int) -> None:
     draw = random.Random(seed)
