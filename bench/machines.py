@@ -31,7 +31,7 @@ from prism_agent.runtime.vm.kernel import Initramfs, find_kernel
 from prism_cli.bench.figures import Round
 from prism_cli.bench.runner import Part, Size, Workload
 from prism_cli.bench.target import Target
-from prism_client.aio.images import delete_snapshot, import_image
+from prism_client.aio.operations.images import delete_snapshot, import_image
 from prism_client.sync.event_loop import run
 from prism_client.sync.sandbox import Sandbox
 from prism_contract.limits import GIB, MIB

@@ -20,7 +20,7 @@ from prism_cli.bench.report import format_figure
 from prism_cli.bench.trees import INSTALL, Tree, read_command
 from prism_client import AsyncPrism, AsyncSandbox, Result
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import import_image
+from prism_client.aio.operations.images import import_image
 from prism_client.config import load_config
 from tests.rigs.agent.process import AgentProcess
 from tests.rigs.cluster import Cluster

@@ -13,7 +13,7 @@ from prism.image.v1 import image_pb2 as pb
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.values import find_by_prefix, new_id
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import list_images
+from prism_client.aio.operations.images import list_images
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import BUILD_CACHE, parse_image, short_name
 

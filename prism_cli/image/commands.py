@@ -27,8 +27,8 @@ from prism_cli.terminal.output import (
 )
 from prism_cli.terminal.progress import progress
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.data_sets import import_data_set
-from prism_client.aio.images import import_image, list_images, pull_image
+from prism_client.aio.operations.data_sets import import_data_set
+from prism_client.aio.operations.images import import_image, list_images, pull_image
 from prism_client.data_sets.sources import S3, Links
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run

@@ -13,7 +13,7 @@ from prism_cli.image.commands import REMOVE_TIMEOUT_S
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.images import list_images
+from prism_client.aio.operations.images import list_images
 from prism_client.aio.volumes import list_volumes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run

@@ -19,7 +19,7 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.output import spinner, write_all, write_change, write_unless_table
 from prism_cli.terminal.progress import progress
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import commit_sandbox, export_image, push_image
+from prism_client.aio.operations.images import commit_sandbox, export_image, push_image
 from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run

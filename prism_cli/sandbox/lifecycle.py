@@ -23,8 +23,8 @@ from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, 
 from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.options import to_duration
-from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_limit_s, wait_until
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client

@@ -27,7 +27,7 @@ from prism_cli.terminal.output import (
     write_record,
 )
 from prism_client.aio.connection import Connection
-from prism_client.aio.regions import (
+from prism_client.aio.operations.regions import (
     RegionWatch,
     ask_regions,
     full_name,

@@ -25,7 +25,7 @@ from prism_cli.terminal.output import Column, message_to_dict, name_order
 from prism_cli.terminal.quantities import format_cpu
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Link
-from prism_client.aio.regions import (
+from prism_client.aio.operations.regions import (
     RegionWatch,
     ask_regions,
     full_name,

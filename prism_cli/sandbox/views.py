@@ -13,7 +13,7 @@ from prism_cli.signals import signal_name
 from prism_cli.terminal.errors import CliError, print_message
 from prism_cli.terminal.output import Column, format_age, format_time, name_order, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
-from prism_client.aio.regions import describe_unreachable
+from prism_client.aio.operations.regions import describe_unreachable
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
 from prism_client.hardening import describe_hardening

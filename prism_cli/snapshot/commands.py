@@ -15,7 +15,7 @@ from prism_cli.snapshot.views import COLUMNS, info_rows
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_details, write_list
 from prism_cli.terminal.quantities import parse_selector
-from prism_client.aio.images import delete_snapshot, get_snapshot, list_snapshots
+from prism_client.aio.operations.images import delete_snapshot, get_snapshot, list_snapshots
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.image_names import SNAPSHOT

@@ -57,7 +57,7 @@ async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
     from prism.project.v1 import project_pb2
 
     from prism_client.aio.connection import Connection
-    from prism_client.aio.regions import list_regions
+    from prism_client.aio.operations.regions import list_regions
     from prism_contract.errors import NotFoundError, PermissionDeniedError
 
     connection = Connection(config)

@@ -9,8 +9,8 @@ import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
-from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
+from prism_client.aio.operations.images import COPY_TIMEOUT_S
 from prism_client.aio.options import name_option
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for

@@ -10,8 +10,8 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.history_models import HistoryInfo, HistoryList
-from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.models import to_datetime
+from prism_client.aio.operations.images import COPY_TIMEOUT_S
 from prism_client.aio.options import check_list, check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare

@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection, complete
-from prism_client.aio.images import new_request
+from prism_client.aio.operations.images import new_request
 from prism_client.aio.options import (
     START_TIMEOUT_S,
     SandboxOptions,

@@ -19,10 +19,11 @@ from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.grading import Submission, start_grader
 from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history
-from prism_client.aio.images import new_request
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import awaitable_context_manager
+from prism_client.aio.operations.images import new_request
+from prism_client.aio.operations.regions import describe_unreachable, list_everywhere, list_regions
 from prism_client.aio.options import (
     SandboxOptions,
     StageOptions,
@@ -32,7 +33,6 @@ from prism_client.aio.options import (
     to_seconds,
 )
 from prism_client.aio.recordings import AsyncRecordings
-from prism_client.aio.regions import describe_unreachable, list_everywhere, list_regions
 from prism_client.aio.rollouts import ATTEMPTS, Scoring
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.secrets import AsyncSecrets

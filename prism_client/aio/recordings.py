@@ -12,8 +12,8 @@ from prism.image.v1 import image_pb2
 from prism.recording.v1 import recording_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import export_image, import_image, pull_image
 from prism_client.aio.models import RecordingInfo
+from prism_client.aio.operations.images import export_image, import_image, pull_image
 from prism_client.aio.options import check_text
 from prism_client.atomic_files import write_atomically
 from prism_client.failures import error_of

@@ -20,14 +20,14 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
 from prism_client.aio.histories import AsyncStep, read_history
-from prism_client.aio.images import (
+from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox, get_with_usage
+from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
+from prism_client.aio.opening import awaitable_context_manager
+from prism_client.aio.operations.images import (
     commit_sandbox,
     create_snapshot,
     restore_sandbox,
 )
-from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox, get_with_usage
-from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
-from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import (
     SandboxOptions,
     check_list,

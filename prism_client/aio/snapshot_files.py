@@ -20,9 +20,9 @@ from prism_client.aio.copying import (
     check_size,
     run_copy,
 )
-from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
+from prism_client.aio.operations.images import COPY_TIMEOUT_S
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, PrismError

@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.data_sets import import_data_set
-from prism_client.aio.images import (
+from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
+from prism_client.aio.operations.data_sets import import_data_set
+from prism_client.aio.operations.images import (
     delete_snapshot,
     get_snapshot,
     list_images,
     list_snapshots,
     pull_image,
 )
-from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.options import check_text, check_texts, to_bytes
 from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_client.aio.warming import JOBS, JOBS_MAX, warm_images

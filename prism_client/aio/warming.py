@@ -11,8 +11,8 @@ from prism.image.v1 import image_pb2 as pb
 from prism.node.v1 import node_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import list_images, pull_image
 from prism_client.aio.models import WarmedImage
+from prism_client.aio.operations.images import list_images, pull_image
 from prism_client.compat import TaskGroup
 from prism_client.errors import ClientError
 from prism_contract.errors import PrismError

@@ -20,8 +20,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
+from prism_client.aio.operations.regions import RegionWatch, set_region
 from prism_client.aio.options import to_duration
-from prism_client.aio.regions import RegionWatch, set_region
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
 from prism_client.errors import ClientError

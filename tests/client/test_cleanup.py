@@ -12,8 +12,8 @@ from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, PermissionDeniedError, Prism
-from prism_client.aio import regions
 from prism_client.aio.connection import CleanupStack, Connection, complete
+from prism_client.aio.operations import regions
 from prism_contract.errors import NodeUnreachableError
 
 Work = Callable[[Any], Awaitable[float]]

@@ -20,7 +20,7 @@ from prism.snapshot.v1 import files_pb2, snapshot_pb2
 from prism_client.aio import channels
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import take_submission
-from prism_client.aio.images import list_images, list_snapshots
+from prism_client.aio.operations.images import list_images, list_snapshots
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles, list_changes
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import load_config

@@ -10,8 +10,8 @@ from prism.image.v1 import image_pb2
 
 from prism_client import UnreachableError
 from prism_client.aio.connection import Connection
-from prism_client.aio.data_sets import import_data_set
-from prism_client.aio.images import import_image
+from prism_client.aio.operations.data_sets import import_data_set
+from prism_client.aio.operations.images import import_image
 from prism_client.config import ClientConfig
 from prism_contract import errors
 from prism_contract.rpc.status import RemoteError
@@ -55,7 +55,7 @@ async def test_each_outage_of_a_long_import_has_its_own_timeout(
     # Each attempt begins with a header, and sends one byte more than the previous attempt.
     writes = [True, BROKEN, True, True, BROKEN, True, True, True]
     call = Mock(write=AsyncMock(side_effect=writes), finish=AsyncMock())
-    monkeypatch.setattr("prism_client.aio.images.RequestStream", Mock(return_value=call))
+    monkeypatch.setattr("prism_client.aio.operations.images.RequestStream", Mock(return_value=call))
     monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 0.001)
     monkeypatch.setattr("prism_client.failures.time", Mock(monotonic=lambda: now_s))
     await import_image(Mock(timeout_s=30, connect=AsyncMock(return_value=Mock())), Archive(b"ab"))
@@ -68,7 +68,10 @@ async def test_only_an_import_that_has_begun_waits_for_a_control_node_to_restart
 ) -> None:
     done = image_pb2.ImportImageResponse(images=[{}])
     call = Mock(write=AsyncMock(), finish=AsyncMock(side_effect=[BROKEN, done]))
-    monkeypatch.setattr(f"prism_client.aio.{kind}.RequestStream", Mock(return_value=call))
+    module = f"prism_client.aio.operations.{kind}"
+    monkeypatch.setattr(f"{module}.RequestStream", Mock(return_value=call))
+        f"prism_client.aio.operations.{kind}.RequestStream", Mock(return_value=call)
+    )
     monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 0)
     down = UnreachableError("no answer")
     connection = Mock(timeout_s=30, connect=AsyncMock(return_value=Mock()), call=AsyncMock())

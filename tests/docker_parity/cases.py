@@ -24,7 +24,7 @@ from typing import Final
 from prism_client import BuildError, DockerfileError
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import export_image, import_image
+from prism_client.aio.operations.images import export_image, import_image
 from prism_client.config import load_config
 from tests.docker_parity.images import FAILS, base_images, describe
 from tests.rigs.image_builder import directory, file, layer, link, member

@@ -14,7 +14,7 @@ from random import Random
 
 from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import import_image
+from prism_client.aio.operations.images import import_image
 from prism_client.config import load_config
 from prism_contract.image_names import SNAPSHOT
 from tests import needs

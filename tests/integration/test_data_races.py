@@ -14,7 +14,7 @@ import pytest
 from prism_client import AsyncSandbox, NotFoundError
 from prism_client.aio.building import build
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import import_image
+from prism_client.aio.operations.images import import_image
 from prism_client.config import load_config
 from tests import needs
 from tests.rigs.cluster import Cluster

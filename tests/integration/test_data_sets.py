@@ -80,7 +80,7 @@ def read_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         source.read = lambda file, offset, size: sizes.append(size) or read(file, offset, size)
         return source
 
-    monkeypatch.setattr("prism_client.aio.data_sets.open_source", counting)
+    monkeypatch.setattr("prism_client.aio.operations.data_sets.open_source", counting)
     return sizes
 
 

@@ -18,7 +18,7 @@ from prism_agent.runtime.gvisor import release
 from prism_cli.bench import trees
 from prism_cli.bench.episodes import Check, Tally, make_script
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, Result, SandboxInfo, SnapshotInfo
-from prism_client.aio.images import import_image, pull_image
+from prism_client.aio.operations.images import import_image, pull_image
 from tests.rigs.image_builder import debian_image
 from tests.rigs.waiting import time_until
 from tests.soak.journal import Journal

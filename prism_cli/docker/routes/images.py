@@ -22,8 +22,8 @@ from prism_cli.docker.routes import blanks
 from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters, format_time
 from prism_client.aio.binds import MARK
-from prism_client.aio.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError

@@ -24,11 +24,11 @@ from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.plan import Stage, make_plan, matches_platform, needs_platform
 from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
 from prism_client.aio.connection import CleanupStack, Connection
-from prism_client.aio.images import (
+from prism_client.aio.lifecycle import create_sandbox
+from prism_client.aio.operations.images import (
     import_image,
     list_images,
 )
-from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import READY, wait_until

@@ -9,10 +9,10 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
-from prism_client.aio.images import get_snapshot, new_request
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
+from prism_client.aio.operations.images import get_snapshot, new_request
+from prism_client.aio.operations.regions import list_regions
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.regions import list_regions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError

@@ -14,7 +14,7 @@ from starlette.datastructures import QueryParams
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.regions import list_everywhere
+from prism_client.aio.operations.regions import list_everywhere
 from prism_client.aio.watching import is_moving
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten

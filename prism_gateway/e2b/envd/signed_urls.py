@@ -13,7 +13,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.regions import list_everywhere
+from prism_client.aio.operations.regions import list_everywhere
 from prism_contract.errors import QueueFullError
 from prism_daemon_base.fairness import is_within_share
 from prism_gateway.cluster import Cluster, public_id

@@ -11,9 +11,9 @@ import msgspec
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import commit_sandbox, list_images
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.models import to_datetime
+from prism_client.aio.operations.images import commit_sandbox, list_images
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, NotFoundError

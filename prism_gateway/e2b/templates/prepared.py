@@ -12,8 +12,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations.images import COPY_TIMEOUT_S
 from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError

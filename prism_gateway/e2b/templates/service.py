@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import delete_snapshot
+from prism_client.aio.operations.images import delete_snapshot
 from prism_client.aio.options import SandboxOptions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image

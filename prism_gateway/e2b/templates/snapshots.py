@@ -7,8 +7,8 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import create_snapshot, get_snapshot, list_snapshots
-from prism_client.aio.regions import ask_regions
+from prism_client.aio.operations.images import create_snapshot, get_snapshot, list_snapshots
+from prism_client.aio.operations.regions import ask_regions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.regions import HERE
 from prism_gateway.cluster import get_sandbox, split_public_id
