@@ -5,12 +5,12 @@ from contextlib import ExitStack
 
 from grpc.aio import UnaryUnaryMultiCallable
 from prism.image.v1 import image_pb2 as pb
-from prism.project.v1 import project_pb2
 
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations.projects import get_project
 from prism_client.failures import error_of
 from prism_client.sync.client import Arguments, Client, Operation, Request, Response
 from prism_contract.errors import PrismError
@@ -46,14 +46,15 @@ def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:
 def remove_each(
     settings: Settings,
     names: Iterable[str],
-    remove: Callable[[Client, str], tuple[bool, Sequence[pb.NodeFailure]]],
+    remove: Operation[[str], tuple[bool, Sequence[pb.NodeFailure]] | None],
 ) -> None:
     """Remove objects, and print the name of each one that was removed.
 
     Args:
         settings: The global options.
         names: The names of the objects.
-        remove: Removes one object. Returns whether anything was removed, and the nodes that failed.
+        remove: Removes one object. Returns whether anything was removed, and the nodes that failed;
+            or None, if it raises each failure.
 
     Raises:
         Exit: Something could not be removed.
@@ -64,7 +65,7 @@ def remove_each(
         at_end.callback(write_removed, settings.format, removed)  # also after Ctrl-C
         for name in dict.fromkeys(names):
             try:
-                is_removed, failed = remove(client, name)
+                is_removed, failed = client.run(remove, name) or (True, ())
             except PrismError as error:
                 failures.append(("", error))
                 continue
@@ -77,4 +78,4 @@ def remove_each(
 def check_project(client: Client) -> None:
     """Raise NotFoundError for an unknown project, so that commands do not print an empty list."""
     if client.connection.config.project:
-        client.call(lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest())
+        client.run(get_project)

@@ -15,16 +15,16 @@ from typing import Any, Final, Literal
 
 import psutil
 import typer
-from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
 
 from prism_cli.command import command
 from prism_cli.local.cluster import ClusterError, base_variable
 from prism_cli.local.start import Ports
-from prism_cli.node.commands import list_nodes
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import EXIT_FAILED
 from prism_cli.terminal.output import Column, spinner, write_list
+from prism_client.aio.operations.cluster import get_cluster
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.sync.client import Client
 from prism_contract.addresses import parse_address
 from prism_contract.errors import PrismError
@@ -274,7 +274,7 @@ def _find_own_node(settings: Settings) -> node_pb2.Node | None:
     if not _processes_of(_AGENT):
         return None
     with suppress(PrismError), Client(_with_short_timeout(settings).client_config()) as client:
-        for node in list_nodes(client):
+        for node in client.run(list_nodes):
             address = parse_address(node.address, "address")
             is_here = _is_own_host(address.host) and _listens(_AGENT, address.port)
             if node.state == node_pb2.NODE_STATE_READY and is_here:
@@ -340,8 +340,7 @@ def api_check(settings: Settings) -> Check:
         config = _with_short_timeout(settings).client_config()
         source = config.address_source
         with Client(config) as client:
-            request = cluster_pb2.GetClusterRequest()
-            cluster = client.call(lambda stubs: stubs.cluster.GetCluster, request)
+            cluster = client.run(get_cluster)
             address = client.connection.address
     except PrismError as error:
         return Check("api", "WARNING" if source == "default" else "CRITICAL", error.message)

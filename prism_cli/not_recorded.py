@@ -5,6 +5,7 @@ import contextlib
 from prism.recording.v1 import recording_pb2 as pb
 
 from prism_cli.terminal.errors import print_message
+from prism_client.aio.operations.recordings import get_recording
 from prism_client.sync.client import Client
 from prism_contract.errors import PrismError
 
@@ -19,6 +20,5 @@ def check_recording(client: Client, downloads: str) -> None:
     """Print the requests that were not recorded, if `downloads` has the form record:NAME."""
     mode, _, name = downloads.partition(":")
     if mode == "record":
-        request = pb.GetRecordingRequest(name=name)
         with contextlib.suppress(PrismError):  # the command itself has succeeded
-            print_not_recorded(client.call(lambda stubs: stubs.recordings.GetRecording, request))
+            print_not_recorded(client.run(get_recording, name))

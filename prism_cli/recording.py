@@ -6,10 +6,8 @@ from pathlib import Path
 from typing import IO, Annotated, Final
 
 import typer
-from prism.image.v1.image_pb2 import NodeFailure
-from prism.recording.v1 import recording_pb2 as pb
 
-from prism_cli.calls import remove_each
+from prism_cli.calls import remove_each, run_once
 from prism_cli.command import command
 from prism_cli.files import errors_of
 from prism_cli.image.copies import COPIES
@@ -20,9 +18,13 @@ from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
 from prism_cli.terminal.progress import progress
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.recordings import export_recording, import_recording, list_recordings
+from prism_client.aio.operations.recordings import (
+    delete_recording,
+    export_recording,
+    import_recording,
+    list_recordings,
+)
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the recording.")]
 
@@ -37,8 +39,7 @@ COLUMNS: Final = (
 @command("ls", examples=["prismctl recording ls", "prismctl recording ls -o json"])
 def ls(settings: Settings) -> None:
     """List the recordings with their sizes and copies."""
-    with Client(settings.client_config()) as client:
-        recordings = run(list_recordings(client.connection))
+    recordings = run_once(settings, list_recordings)
     write_list(
         settings.format,
         recordings,
@@ -60,13 +61,7 @@ def rm(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names of recordings.")],
 ) -> None:
     """Remove recordings. Recordings that a sandbox uses are kept."""
-
-    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
-        request = pb.DeleteRecordingRequest(name=name)
-        client.call(lambda stubs: stubs.recordings.DeleteRecording, request)
-        return True, []
-
-    remove_each(settings, names, remove)
+    remove_each(settings, names, delete_recording)
 
 
 @command("export", examples=["prismctl recording export suite-2026 suite-2026.tar"])
@@ -96,6 +91,6 @@ def import_(
                 source = stack.enter_context(Path(file).open("rb"))
         client = stack.enter_context(Client(settings.client_config()))
         advance = stack.enter_context(progress(f"sending {name}", None, "bytes"))
-        imported = run(import_recording(client.connection, source, name, advance))
+        imported = client.run(import_recording, source, name, advance)
     write_change(settings.format, imported, imported.name)
     print_not_recorded(imported)

@@ -5,15 +5,14 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import typer
-from prism.image.v1.image_pb2 import NodeFailure
 from prism.secret.v1 import secret_pb2
 
-from prism_cli.calls import call, remove_each
+from prism_cli.calls import remove_each, run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_secret
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
-from prism_client.sync.client import Client
+from prism_client.aio.operations.secrets import create_secret, delete_secret, list_secrets
 from prism_formats.archive import links
 
 #: Limit for reading a secret. The cluster accepts no secret this long.
@@ -97,7 +96,7 @@ def create(
     request = secret_pb2.CreateSecretRequest(
         name=name, value=value, replace=replace, hosts=hosts, header=header, readable=readable
     )
-    stored = call(settings, lambda stubs: stubs.secrets.CreateSecret, request)
+    stored = run_once(settings, create_secret, request)
     write_change(settings.format, stored, stored.name)
 
 
@@ -129,12 +128,9 @@ def _read(file: Path | None) -> str:
 @command("ls", examples=["prismctl secret ls", "prismctl secret ls -o json"])
 def ls(settings: Settings) -> None:
     """List the secrets of the project, without their values."""
-    response = call(
-        settings, lambda stubs: stubs.secrets.ListSecrets, secret_pb2.ListSecretsRequest()
-    )
     write_list(
         settings.format,
-        response.secrets,
+        run_once(settings, list_secrets),
         (
             Column("NAME", lambda secret: secret.name),
             Column("VALUE", lambda secret: "stored" if secret.has_value else "missing"),
@@ -160,10 +156,4 @@ def rm(
     ],
 ) -> None:
     """Remove secrets. Secrets that a sandbox uses are kept."""
-
-    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
-        request = secret_pb2.DeleteSecretRequest(name=name)
-        client.call(lambda stubs: stubs.secrets.DeleteSecret, request)
-        return True, []
-
-    remove_each(settings, names, remove)
+    remove_each(settings, names, delete_secret)

@@ -4,10 +4,9 @@ import contextlib
 from typing import Annotated, Final
 
 import typer
-from prism.image.v1.image_pb2 import NodeFailure
 from prism.volume.v1 import volume_pb2 as pb
 
-from prism_cli.calls import call, remove_each
+from prism_cli.calls import remove_each, run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_volume
 from prism_cli.image.copies import COPIES, describe_copies
@@ -23,9 +22,13 @@ from prism_cli.terminal.output import (
     write_one,
 )
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.volumes import list_volumes
+from prism_client.aio.operations.volumes import (
+    create_volume,
+    delete_volume,
+    get_volume,
+    list_volumes,
+)
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError
 
 
@@ -95,15 +98,11 @@ def create(
 
     If a volume with the same name and size exists, it is left unchanged, and a message says so.
     """
-    request = pb.CreateVolumeRequest(
-        name=name, size_bytes=size or 0, network_storage=network_storage
-    )
     with Client(settings.client_config()) as client:
         known_id = ""
         with contextlib.suppress(NotFoundError):
-            get_request = pb.GetVolumeRequest(name=name)
-            known_id = client.call(lambda stubs: stubs.volumes.GetVolume, get_request).id
-        created = client.call(lambda stubs: stubs.volumes.CreateVolume, request)
+            known_id = client.run(get_volume, name).id
+        created = client.run(create_volume, name, size or 0, network_storage=network_storage)
     if created.id == known_id:
         print_message(f"volume {name} exists already; its files are unchanged")
     write_change(settings.format, created, created.name)
@@ -112,8 +111,7 @@ def create(
 @command("ls", examples=["prismctl volume ls", "prismctl volume ls -o json"])
 def ls(settings: Settings) -> None:
     """List the volumes with their sizes, nodes and sandboxes."""
-    with Client(settings.client_config()) as client:
-        volumes = run(list_volumes(client.connection))
+    volumes = run_once(settings, list_volumes)
     write_list(
         settings.format,
         volumes,
@@ -137,8 +135,7 @@ def info(
     ],
 ) -> None:
     """Show a volume with its size, its node, and the sandboxes that use it."""
-    request = pb.GetVolumeRequest(name=name)
-    volume = call(settings, lambda stubs: stubs.volumes.GetVolume, request)
+    volume = run_once(settings, get_volume, name)
     write_one(settings.format, volume, volume.name, DETAILS)
 
 
@@ -155,10 +152,4 @@ def rm(
     ],
 ) -> None:
     """Remove volumes with their files. Volumes that a sandbox uses are kept."""
-
-    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
-        request = pb.DeleteVolumeRequest(name=name)
-        client.call(lambda stubs: stubs.volumes.DeleteVolume, request)
-        return True, []
-
-    remove_each(settings, names, remove)
+    remove_each(settings, names, delete_volume)

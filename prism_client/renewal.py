@@ -44,12 +44,13 @@ def _renew(config: ClientConfig, known: Renewal) -> None:
     """Store the next token, if the identity provider agrees."""
     from prism.access.v1 import login_pb2 as pb
 
+    from prism_client.aio.operations.access import finish_login
     from prism_client.sync.client import Client
 
     request = pb.FinishLoginRequest(refresh_token=known.refresh_token, project=known.project)
     try:
         with Client(config) as client:
-            response = client.call(lambda stubs: stubs.logins.FinishLogin, request)
+            response = client.run(finish_login, request)
     except PrismError:
         return
     renewal = Renewal(

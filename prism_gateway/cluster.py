@@ -15,6 +15,7 @@ from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.access import get_caller
 from prism_client.aio.watching import READY, condition_of, is_moving, wait_until
 from prism_client.config import ClientConfig
 from prism_client.failures import Deadline
@@ -203,13 +204,6 @@ class Cluster:
         """Close all connections."""
         for connection in (self.own, *self._clients.values(), *self._projects.values()):
             await connection.close()
-
-
-async def get_caller(connection: Connection) -> access_pb2.Caller:
-    """Return the identity behind a connection's token."""
-    request = access_pb2.GetCallerRequest()
-    me: access_pb2.Caller = await connection.call(lambda stubs: stubs.access.GetCaller, request)
-    return me
 
 
 async def admit_large(connection: Connection) -> None:

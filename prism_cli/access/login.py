@@ -7,12 +7,13 @@ from typing import Annotated, Literal
 import typer
 from prism.access.v1 import access_pb2, login_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.local import has_desktop
 from prism_cli.terminal.output import Column, format_time, write_one, write_unless_table
+from prism_client.aio.operations.access import end_login, get_caller, get_login_provider
 from prism_client.config import ClientConfig, load_config, store_default_api
 from prism_client.credentials import Renewal, find_token, redirect_path, store_token
 from prism_client.enums import enum_name
@@ -90,7 +91,7 @@ def _try_provider(settings: Settings, config: ClientConfig, way: LoginMethod | N
     """Log in with the identity provider. Return False if there is none."""
     with Client(config) as client:
         try:
-            provider = _find_provider(client)
+            provider = client.run(get_login_provider)
         except PrismError as error:
             if way is None and error.reason == NOT_CONNECTED and not config.uses_tls:
                 # The cluster may use TLS. The token will identify its certificate authority.
@@ -126,7 +127,7 @@ def logout(settings: Settings) -> None:
 @command("whoami", examples=["prismctl whoami", "prismctl whoami -o name"])
 def whoami(settings: Settings) -> None:
     """Show who you are for this cluster, your role, and how long your token is valid."""
-    me = call(settings, lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
+    me = run_once(settings, get_caller)
     columns = (
         Column("Name", lambda caller: caller.name or "(anybody: the cluster needs no tokens)"),
         Column("Role", lambda caller: _role_name(caller.role)),
@@ -149,18 +150,12 @@ def _end_login(config: ClientConfig) -> None:
     )
     try:
         with Client(config) as client:
-            client.call(lambda stubs: stubs.access.EndLogin, access_pb2.EndLoginRequest())
+            client.run(end_login)
     except PrismError as error:
         if error.reason != "UNAUTHENTICATED":
             sys.stderr.write(
                 f"Warning: the token is removed here, but may still be valid: {error}\n"
             )
-
-
-def _find_provider(client: Client) -> login_pb2.LoginProvider:
-    """Return the identity provider of the cluster; its name is empty if there is none."""
-    request = login_pb2.GetLoginProviderRequest()
-    return client.call(lambda stubs: stubs.logins.GetLoginProvider, request)
 
 
 def _log_in_with_provider(
@@ -197,7 +192,7 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
         raise InvalidArgumentError("no token: write it to standard input")
     config = settings.client_config(with_fingerprint(text.strip(), fingerprint))
     with Client(config) as client:
-        me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
+        me = client.run(get_caller)
     if not me.tokens_required:
         raise CliError(
             "this cluster needs no tokens yet; to create the first: "

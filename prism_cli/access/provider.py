@@ -1,7 +1,5 @@
 """Logs a person in at the identity provider, in a browser or with a code for another device."""
 
-import base64
-import hashlib
 import queue
 import secrets
 import socket
@@ -16,6 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 from prism.access.v1 import login_pb2 as pb
 
 from prism_cli.terminal.errors import CliError
+from prism_client.aio.operations.access import finish_login, start_login
 from prism_client.sync.client import Client
 from prism_contract.addresses import Address
 
@@ -77,8 +76,6 @@ def log_in_with_browser(
     """
     verifier = secrets.token_urlsafe(48)
     state = secrets.token_urlsafe(24)
-    digest = hashlib.sha256(verifier.encode()).digest()
-    challenge = base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
     loopback = urlsplit(provider.loopback_uri)
     host = loopback.hostname or "127.0.0.1"
     path = loopback.path or "/"
@@ -90,10 +87,7 @@ def log_in_with_browser(
     with server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         redirect_uri = f"http://{Address(host, server.server_port)}{path}"
-        started = client.call(
-            lambda stubs: stubs.logins.StartLogin,
-            pb.StartLoginRequest(redirect_uri=redirect_uri, state=state, code_challenge=challenge),
-        )
+        started = client.run(start_login, redirect_uri, state, verifier)
         sys.stderr.write(f"Log in with {provider.name} in your browser:\n{started.url}\n")
         webbrowser.open(started.url)
         try:
@@ -108,10 +102,7 @@ def log_in_with_browser(
     proof = pb.AuthorizationCode(
         code=answer["code"], code_verifier=verifier, redirect_uri=redirect_uri
     )
-    return client.call(
-        lambda stubs: stubs.logins.FinishLogin,
-        pb.FinishLoginRequest(authorization=proof, project=project),
-    )
+    return client.run(finish_login, pb.FinishLoginRequest(authorization=proof, project=project))
 
 
 def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
@@ -120,14 +111,14 @@ def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
     Raises:
         CliError: The code has expired.
     """
-    started = client.call(lambda stubs: stubs.logins.StartLogin, pb.StartLoginRequest())
+    started = client.run(start_login)
     sys.stderr.write(f"Open {started.url}\nand enter the code {started.user_code}\n")
     request = pb.FinishLoginRequest(device_code=started.device_code, project=project)
     deadline_s = time.monotonic() + started.valid.seconds
     delay_s = started.interval.seconds
     while time.monotonic() + delay_s < deadline_s:
         time.sleep(delay_s)
-        finished = client.call(lambda stubs: stubs.logins.FinishLogin, request)
+        finished = client.run(finish_login, request)
         if finished.HasField("token"):
             return finished
         delay_s = max(delay_s, finished.retry_delay.seconds)

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import typer
 from prism.access.v1 import access_pb2
 
-from prism_cli.calls import call, check_project
+from prism_cli.calls import check_project, run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_token
 from prism_cli.option_kinds import time_option
@@ -18,6 +18,13 @@ from prism_cli.terminal.output import (
     write_change,
     write_list,
     write_removed,
+)
+from prism_client.aio.operations.access import (
+    create_token,
+    get_caller,
+    list_tokens,
+    revoke_token,
+    rotate_token,
 )
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
@@ -59,26 +66,14 @@ def create(settings: Settings, name: Name, role: RoleOption, ttl: Ttl = None) ->
     A program needs only this token and the address of a control node: PRISM_TOKEN and PRISM_API.
     """
     with Client(settings.client_config()) as client:
-        me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
-        created = create_token(client, name, role, ttl)
+        me = client.run(get_caller)
+        created = client.run(create_token, name, role, ttl)
     _write_secret(settings, created)
     if not me.tokens_required:
         sys.stderr.write(
             "This is the first token: from now on, every call to this cluster needs one. "
             "To use this token here: prismctl login\n"
         )
-
-
-def create_token(
-    client: Client, name: str, role: str, ttl: float | None
-) -> access_pb2.CreateTokenResponse:
-    """Create a token that is valid for `ttl` seconds, or forever if `ttl` is None."""
-    request = access_pb2.CreateTokenRequest(
-        name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
-    )
-    if ttl is not None:
-        request.ttl.FromMilliseconds(int(ttl * 1000))
-    return client.call(lambda stubs: stubs.access.CreateToken, request)
 
 
 @command("ls", examples=["prismctl token ls", "prismctl --project evals token ls"])
@@ -90,10 +85,8 @@ def ls(settings: Settings) -> None:
     """
     config = settings.client_config()
     with Client(config) as client:
-        response = client.call(
-            lambda stubs: stubs.access.ListTokens, access_pb2.ListTokensRequest()
-        )
-        tokens = [token for token in response.tokens if _is_in_project(config.project, token)]
+        listed = client.run(list_tokens)
+        tokens = [token for token in listed if _is_in_project(config.project, token)]
         if not tokens:
             check_project(client)
     region = Column(
@@ -116,7 +109,7 @@ def ls(settings: Settings) -> None:
         ),
         lambda token: str(token.name),
         empty=f"project {config.project} has no tokens"
-        if response.tokens
+        if listed
         else "there are no tokens; to create the first: prismctl token create ME --role operator",
         by_name=True,
     )
@@ -125,11 +118,7 @@ def ls(settings: Settings) -> None:
 @command("rotate", examples=["prismctl token rotate ci", "prismctl token rotate ci --ttl 90d"])
 def rotate(settings: Settings, token: _Token, ttl: _NewTtl = None) -> None:
     """Replace the secret of a token, and print the new one once. The old one is refused."""
-    request = access_pb2.RotateTokenRequest(token=token)
-    if ttl is not None:
-        request.ttl.FromMilliseconds(int(ttl * 1000))
-    created = call(settings, lambda stubs: stubs.access.RotateToken, request)
-    _write_secret(settings, created)
+    _write_secret(settings, run_once(settings, rotate_token, token, ttl))
 
 
 @command("revoke", examples=["prismctl token revoke ci"])
@@ -139,26 +128,8 @@ def revoke(settings: Settings, token: _Token) -> None:
     The token can belong to another region. If that region is unreachable, it removes the token when
     it is reachable again.
     """
-    with Client(settings.client_config()) as client:
-        # A retry needs the id: after the removal, the name can mean a token of another project.
-        request = access_pb2.RevokeTokenRequest(token=_find_id(client, token))
-        client.call(lambda stubs: stubs.access.RevokeToken, request)
+    run_once(settings, revoke_token, token)
     write_removed(settings.format, [token])
-
-
-def _find_id(client: Client, reference: str) -> str:
-    """Return the id of the token that the cluster would choose for a name or an id.
-
-    If there is none, or several, return the reference, so that the cluster explains its refusal.
-    """
-    request = access_pb2.ListTokensRequest(local_use_only=True)
-    tokens = client.call(lambda stubs: stubs.access.ListTokens, request).tokens
-    if any(token.id == reference for token in tokens):
-        return reference
-    named = [token for token in tokens if token.name == reference]
-    project = client.connection.config.project or "default"
-    matches = [token for token in named if (token.project or "default") == project] or named
-    return matches[0].id if len(matches) == 1 else reference
 
 
 def _is_in_project(project: str, token: access_pb2.Token) -> bool:

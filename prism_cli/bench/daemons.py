@@ -6,9 +6,9 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 import psutil
-from prism.cluster.v1 import cluster_pb2
 
-from prism_cli.node.commands import list_nodes
+from prism_client.aio.operations.cluster import list_control_nodes
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.sync.client import Client
 
 
@@ -21,11 +21,10 @@ class Usage(NamedTuple):
 
 def list_daemons(client: Client) -> dict[str, str]:
     """Return the API address of each control node and each node, by a name for reports."""
-    request = cluster_pb2.ListControlNodesRequest()
-    control = client.call(lambda stubs: stubs.cluster.ListControlNodes, request).control_nodes
+    control = client.run(list_control_nodes)
     return {
         **{f"prismd/{each.name}": each.api_address for each in control},
-        **{f"prism-agent/{each.name}": each.address for each in list_nodes(client)},
+        **{f"prism-agent/{each.name}": each.address for each in client.run(list_nodes)},
     }
 
 

@@ -16,8 +16,8 @@ from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.load import run_concurrently
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
-from prism_cli.node.commands import list_nodes
 from prism_cli.terminal.errors import CliError
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.sync.event_loop import run
@@ -76,7 +76,7 @@ def _bare_command(target: Target, runtime: str) -> tuple[str, ...]:
 
 def _runsc_command(target: Target) -> tuple[str, ...]:
     """Return the command for gVisor, with the release and the platform that a node uses."""
-    statuses = (each for node in list_nodes(target.client) for each in node.runtimes)
+    statuses = (each for node in target.client.run(list_nodes) for each in node.runtimes)
     status = next(each for each in statuses if each.name == "gvisor" and each.ready)
     # Only an old release has a message. Without its second flag, a current one leaves a mount.
     flags = ["--platform=systrap", "--gofer-network-namespace=new"]

@@ -8,9 +8,9 @@ from typing import Any, Final
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.node.commands import list_nodes
 from prism_cli.terminal.errors import CliError
 from prism_client.aio.batches import delete_sandboxes
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.prism import AsyncPrism
 from prism_client.aio.watching import list_sandboxes
@@ -64,7 +64,7 @@ class Target:
     def runtimes(self) -> set[str]:
         """Return the runtimes that nodes offer now."""
         ready = (
-            each for each in list_nodes(self.client) if each.state == node_pb2.NODE_STATE_READY
+            each for each in self.client.run(list_nodes) if each.state == node_pb2.NODE_STATE_READY
         )
         return {runtime.name for node in ready for runtime in node.runtimes if runtime.ready}
 

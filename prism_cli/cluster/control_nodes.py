@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 from prism.cluster.v1 import cluster_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.cluster.views import CONTROL_NODE_COLUMNS, CONTROL_NODE_FACTS, ERROR_COLUMN
 from prism_cli.command import command
 from prism_cli.settings import Settings
@@ -19,6 +19,12 @@ from prism_cli.terminal.output import (
     write_one,
 )
 from prism_cli.watching import Every, Watch, repeat
+from prism_client.aio.operations.cluster import (
+    add_control_node,
+    delete_control_node,
+    list_control_nodes,
+    transfer_leadership,
+)
 from prism_client.sync.client import Client
 
 
@@ -72,8 +78,7 @@ def add(
     token from `prismctl invite control-node`. The server at this address gets the key of the
     cluster's certificate authority and a copy of the state, and then becomes a voter.
     """
-    request = cluster_pb2.AddControlNodeRequest(raft_address=address)
-    node = call(settings, lambda stubs: stubs.cluster.AddControlNode, request)
+    node = run_once(settings, add_control_node, address)
     write_one(settings.format, node, node.name, CONTROL_NODE_FACTS)
 
 
@@ -97,10 +102,7 @@ def rm(
     """
     if force and keep_node:
         raise typer.BadParameter("--force cannot be used with --keep-node")
-    request = cluster_pb2.DeleteControlNodeRequest(
-        control_node=node, force=force, keep_node=keep_node
-    )
-    call(settings, lambda stubs: stubs.cluster.DeleteControlNode, request)
+    run_once(settings, delete_control_node, node, force=force, keep_node=keep_node)
     write_change(settings.format, {"control_node": node}, node)
 
 
@@ -119,11 +121,10 @@ def transfer_leader(
     ] = "",
 ) -> None:
     """Transfer leadership to another control node, for example before maintenance."""
-    request = cluster_pb2.TransferLeadershipRequest(control_node=node)
-    answer = call(settings, lambda stubs: stubs.cluster.TransferLeadership, request)
+    leader_id = run_once(settings, transfer_leadership, node)
     names = {one.id: one.name for one in _list_nodes(settings)}
-    name = names.get(answer.leader_id, answer.leader_id)
-    write_change(settings.format, {"leader_id": answer.leader_id, "leader_name": name}, name)
+    name = names.get(leader_id, leader_id)
+    write_change(settings.format, {"leader_id": leader_id, "leader_name": name}, name)
 
 
 def _list_nodes(settings: Settings) -> list[cluster_pb2.ControlNode]:
@@ -132,9 +133,7 @@ def _list_nodes(settings: Settings) -> list[cluster_pb2.ControlNode]:
 
 
 def _read_nodes(client: Client) -> list[cluster_pb2.ControlNode]:
-    request = cluster_pb2.ListControlNodesRequest()
-    nodes = client.call(lambda stubs: stubs.cluster.ListControlNodes, request).control_nodes
-    return sorted(nodes, key=lambda node: name_order(node.name))
+    return sorted(client.run(list_control_nodes), key=lambda node: name_order(node.name))
 
 
 def _find(nodes: list[cluster_pb2.ControlNode], text: str) -> cluster_pb2.ControlNode:

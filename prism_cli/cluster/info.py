@@ -14,8 +14,10 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_details, write_live_details, write_unless_table
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_cli.watching import Every, Watch, repeat
+from prism_client.aio.operations.cluster import get_cluster, read_backup
 from prism_client.atomic_files import write_atomically
 from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate
 from prism_contract.errors import WrongStateError
 
 
@@ -36,8 +38,7 @@ def info(settings: Settings, watch: Watch = False, every: Every = None) -> None:
 
 
 def _get_cluster(client: Client) -> cluster_pb2.Cluster:
-    request = cluster_pb2.GetClusterRequest(with_findings=True)
-    return client.call(lambda stubs: stubs.cluster.GetCluster, request)
+    return client.run(get_cluster, with_findings=True)
 
 
 @command("backup", examples=["prismctl backup prism.backup"])
@@ -67,13 +68,10 @@ def backup(
         errors_of(file, "FILE"),
         write_atomically(file) as output,
     ):
-        request = cluster_pb2.BackupRequest()
-        if keep is not None:
-            request.keep.FromMilliseconds(int(keep * 1000))
-        for part in client.stream(lambda stubs: stubs.cluster.Backup, request):
+        for part in iterate(read_backup(client.connection, keep)):
             size += output.write(part.data)
             contents.MergeFrom(part.contents)
-        if request.keep.ToMilliseconds() and not contents.HasField("keep"):
+        if keep and not contents.HasField("keep"):
             raise WrongStateError("--keep: needs all control nodes to be upgraded")
     typer.echo(f"{file}: {size} bytes", err=True)
     if contents.snapshots or contents.images or contents.volumes:

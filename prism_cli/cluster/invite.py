@@ -4,15 +4,21 @@ import shlex
 import sys
 from typing import Annotated
 
-from prism.access.v1 import access_pb2
-from prism.cluster.v1 import cluster_pb2, join_pb2
+from prism.cluster.v1 import cluster_pb2
 
-from prism_cli.access.tokens import Name, RoleOption, Ttl, create_token
+from prism_cli.access.tokens import Name, RoleOption, Ttl
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import format_time, write_change, write_unless_table
+from prism_client.aio.operations.access import create_token, get_caller
+from prism_client.aio.operations.cluster import (
+    create_join_token,
+    list_control_nodes,
+    revoke_join_tokens,
+)
 from prism_client.sync.client import Client
 from prism_contract.addresses import is_local
 
@@ -50,11 +56,11 @@ def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl =
     """Create a token, and print the command that lets prismctl and the SDK on a machine use it."""
     with Client(settings.client_config()) as client:
         nodes = _control_nodes(client)
-        me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
+        me = client.run(get_caller)
         api = ",".join(node.api_address for node in nodes)
         if not me.tokens_required:
             raise CliError(f"this cluster needs no tokens; on the laptop: export PRISM_API={api}")
-        secret = create_token(client, name, role, ttl).secret
+        secret = client.run(create_token, name, role, ttl).secret
     line = f"echo {secret} | prismctl login --api={shlex.quote(api)} --default"
     _write(settings, line, secret, f"To revoke it: prismctl token revoke {name}")
 
@@ -62,19 +68,14 @@ def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl =
 @command("revoke", examples=["prismctl invite revoke"])
 def revoke(settings: Settings) -> None:
     """Revoke all invitations for control nodes and nodes. Machines that have joined stay."""
-    with Client(settings.client_config()) as client:
-        request = join_pb2.RevokeJoinTokensRequest()
-        client.call(lambda stubs: stubs.joining.RevokeJoinTokens, request)
+    run_once(settings, revoke_join_tokens)
     write_unless_table(settings.format, {}, "")
 
 
 def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -> None:
-    request = join_pb2.CreateJoinTokenRequest(for_control_nodes=for_control_nodes)
-    if ttl is not None:
-        request.ttl.FromMilliseconds(int(ttl * 1000))
     with Client(settings.client_config()) as client:
         nodes = _control_nodes(client)
-        invitation = client.call(lambda stubs: stubs.joining.CreateJoinToken, request)
+        invitation = client.run(create_join_token, ttl, for_control_nodes=for_control_nodes)
     if for_control_nodes:
         words = ["prismd", f"--join={','.join(node.raft_address for node in nodes)}"]
     else:
@@ -91,9 +92,7 @@ def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -
 
 def _control_nodes(client: Client) -> list[cluster_pb2.ControlNode]:
     """Return the control nodes. Raise CliError if they listen only on loopback."""
-    nodes = client.call(
-        lambda stubs: stubs.cluster.ListControlNodes, cluster_pb2.ListControlNodesRequest()
-    ).control_nodes
+    nodes = client.run(list_control_nodes)
     if all(is_local(node.api_address) for node in nodes):
         raise CliError(
             "other machines cannot reach this cluster, because its addresses are on loopback: "

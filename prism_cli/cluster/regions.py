@@ -1,11 +1,11 @@
 """The commands of `prismctl region`."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from prism.region.v1 import region_pb2 as pb
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import (
@@ -17,6 +17,7 @@ from prism_cli.terminal.output import (
     write_list,
     write_removed,
 )
+from prism_client.aio.operations.cluster import delete_region, join_region, list_joined_regions
 from prism_contract.errors import NotFoundError, WrongStateError
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the region.")]
@@ -56,8 +57,7 @@ def join(
     projects of each region work in all of them.
     """
     parts = [part.strip() for part in addresses.split(",") if part.strip()]
-    request = pb.JoinRegionRequest(name=name, api_addresses=parts, token=token, here=here)
-    write_change(settings.format, _call(settings, "JoinRegion", request), name)
+    write_change(settings.format, run_once(settings, join_region, name, parts, token, here), name)
 
 
 @command("ls", examples=["prismctl region ls"])
@@ -72,7 +72,7 @@ def ls(settings: Settings) -> None:
         Column("ROUND TRIP", _round_trip),
         Column("API", lambda region: ",".join(region.api_addresses)),
     ]
-    regions = _list(settings)
+    regions = run_once(settings, list_joined_regions)
     empty = "this cluster is not a region; connect it with another one: prismctl region join"
     write_list(settings.format, regions, columns, lambda region: region.name, empty)
 
@@ -80,7 +80,8 @@ def ls(settings: Settings) -> None:
 @command("info", examples=["prismctl region info west"])
 def info(settings: Settings, name: Name) -> None:
     """Show what this cluster knows about a region, even if the region is unreachable."""
-    region = next((each for each in _list(settings) if each.name == name), None)
+    regions = run_once(settings, list_joined_regions)
+    region = next((each for each in regions if each.name == name), None)
     if region is None:
         raise NotFoundError(f"there is no region {name!r}: see `prismctl region ls`")
     lines = [("Region", name), ("State", _state(region))]
@@ -109,7 +110,7 @@ def leave(settings: Settings) -> None:
 
     It keeps the projects of the other regions, but their tokens do not work here any more.
     """
-    own = next((each for each in _list(settings) if each.is_here), None)
+    own = next((each for each in run_once(settings, list_joined_regions) if each.is_here), None)
     if own is None:
         raise WrongStateError("this cluster is not a region")
     _remove(settings, own.name)
@@ -122,12 +123,8 @@ def rm(settings: Settings, name: Name) -> None:
 
 
 def _remove(settings: Settings, name: str) -> None:
-    _call(settings, "DeleteRegion", pb.DeleteRegionRequest(name=name))
+    run_once(settings, delete_region, name)
     write_removed(settings.format, [name])
-
-
-def _list(settings: Settings) -> list[pb.Region]:
-    return list(_call(settings, "ListRegions", pb.ListRegionsRequest()).regions)
 
 
 def _state(region: pb.Region) -> str:
@@ -143,7 +140,3 @@ def _state(region: pb.Region) -> str:
 def _round_trip(region: pb.Region) -> str:
     milliseconds = region.round_trip.ToNanoseconds() / 1e6
     return f"{milliseconds:.0f} ms" if milliseconds else "-"
-
-
-def _call(settings: Settings, method: str, request: Any) -> Any:
-    return call(settings, lambda stubs: getattr(stubs.regions, method), request)

@@ -21,6 +21,7 @@ from prism_cli.docker.networks import Networks
 from prism_cli.docker.values import allows_platform, find_by_prefix, is_set, new_id
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
@@ -174,12 +175,10 @@ class Engine:
 
     async def nodes(self) -> list[node_pb2.Node]:
         """Return the nodes that are ready. Errors of the call are ignored."""
-        nodes: list[node_pb2.Node] = []
         with suppress(PrismError):
-            request = node_pb2.ListNodesRequest()
-            async for page in self.connection.pages(lambda stubs: stubs.nodes.ListNodes, request):
-                nodes += (each for each in page.nodes if each.state == node_pb2.NODE_STATE_READY)
-        return nodes
+            nodes = await list_nodes(self.connection)
+            return [each for each in nodes if each.state == node_pb2.NODE_STATE_READY]
+        return []
 
     async def architecture(self) -> str:
         """Return the most common architecture of the nodes, or amd64 if there is no node yet."""

@@ -13,7 +13,7 @@ from prism.image.v1 import image_pb2 as pb
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.values import find_by_prefix, new_id
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations.images import list_images
+from prism_client.aio.operations.images import get_image, list_images
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import BUILD_CACHE, parse_image, short_name
 
@@ -119,6 +119,4 @@ class Images:
 
     async def get(self, reference: str) -> pb.Image:
         """Return an image with its configuration."""
-        request = pb.GetImageRequest(image=reference)
-        image: pb.Image = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-        return image
+        return await get_image(self._connection, reference)

@@ -7,10 +7,9 @@ from typing import Annotated, Final
 
 import typer
 from prism.history.v1 import history_pb2 as pb
-from prism.image.v1.image_pb2 import NodeFailure
 from prism.snapshot.v1 import files_pb2
 
-from prism_cli.calls import call, remove_each
+from prism_cli.calls import remove_each, run_once
 from prism_cli.command import command
 from prism_cli.history import views
 from prism_cli.history.search import Changed, Filter, Limit, OrderBy, Search
@@ -28,13 +27,18 @@ from prism_cli.terminal.output import (
 )
 from prism_cli.terminal.quantities import format_bytes, parse_pairs
 from prism_client.aio.connection import Connection
-from prism_client.aio.histories import Omissions, list_steps
-from prism_client.aio.snapshot_files import read_changes
+from prism_client.aio.histories import Omissions
+from prism_client.aio.operations.histories import (
+    annotate_history,
+    delete_history,
+    get_history,
+    list_steps,
+)
+from prism_client.aio.operations.snapshot_files import read_changes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
-from prism_contract.names import is_id
 from prism_contract.numerals import parse_decimal
 
 #: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
@@ -83,7 +87,7 @@ def steps(
     if search and number is not None:
         raise typer.BadParameter("cannot be combined with STEP", param_hint="'--search'")
     with Client(settings.client_config()) as client:
-        history = _get(client, name)
+        history = client.run(get_history, name)
         if number is not None:
             _show_step(settings.format, client, history, number)
             return
@@ -114,11 +118,6 @@ def steps(
 
 def _describe_missing(history: pb.History, warning: str) -> str:
     return f"steps of {history.sandbox_name} may be missing: {warning}"
-
-
-def _get(client: Client, name: str) -> pb.History:
-    request = pb.GetHistoryRequest(sandbox=name)
-    return client.call(lambda stubs: stubs.histories.GetHistory, request)
 
 
 def _read_pages(
@@ -240,8 +239,7 @@ def _write_table(histories: list[pb.History], search: Search, keys: list[str]) -
 @command("info", examples=["prismctl history info rollout-7"])
 def info(settings: Settings, name: options.Name) -> None:
     """Show the scores and the size of a history, whether it is replicated, and when it expires."""
-    request = pb.GetHistoryRequest(sandbox=name)
-    history = call(settings, lambda stubs: stubs.histories.GetHistory, request)
+    history = run_once(settings, get_history, name)
     write_details(settings.format, history, history.sandbox_id, views.history_facts(history))
 
 
@@ -282,7 +280,7 @@ def annotate(
         except ValueError:
             problem = f"{text!r} is not a number; for a text, use --metadata"
             raise typer.BadParameter(problem, param_hint="'--score'") from None
-    call(settings, lambda stubs: stubs.histories.AnnotateHistory, request)
+    run_once(settings, annotate_history, request)
     write_change(settings.format, {"name": name}, name)
 
 
@@ -295,12 +293,4 @@ def annotate(
 )
 def rm(settings: Settings, names: options.Names) -> None:
     """Remove the histories of deleted sandboxes. Sandboxes that started from their steps stay."""
-
-    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
-        # A retry needs the id: after the removal, the name can mean an older history.
-        sandbox_id = name if is_id(name, "sb") else _get(client, name).sandbox_id
-        request = pb.DeleteHistoryRequest(sandbox=sandbox_id)
-        client.call(lambda stubs: stubs.histories.DeleteHistory, request)
-        return True, []
-
-    remove_each(settings, names, remove)
+    remove_each(settings, names, delete_history)

@@ -22,7 +22,7 @@ from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_cli.terminal.output import spinner, write_record
 from prism_client.aio.connection import Connection
-from prism_client.aio.histories import list_steps
+from prism_client.aio.operations.histories import get_history, list_steps
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate
@@ -154,11 +154,8 @@ class _Reader:
     async def _histories(self) -> AsyncIterator[pb.History]:
         seen_ids = set()
         for name in self._names:
-            request = pb.GetHistoryRequest(sandbox=name)
             try:
-                history = await self._connection.call(
-                    lambda stubs: stubs.histories.GetHistory, request
-                )
+                history = await get_history(self._connection, name)
             except (UnreachableError, UnauthenticatedError):
                 raise
             except PrismError as error:

@@ -8,7 +8,7 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_cli.terminal.quantities import parse_selector
 from prism_client.aio.connection import Connection
-from prism_client.aio.histories import list_histories
+from prism_client.aio.operations.histories import list_histories
 
 Filter = Annotated[
     str,

@@ -4,15 +4,16 @@ import contextlib
 import os
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import IO, Annotated, Final
+from typing import IO, Annotated
 
 import typer
 from prism.image.v1 import image_pb2
 from prism.image.v1.image_pb2 import NodeFailure
 
-from prism_cli.calls import as_error, call, remove_each
+from prism_cli.calls import as_error, remove_each, run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_image
 from prism_cli.image.views import COLUMNS, info_rows, name_of
@@ -28,15 +29,18 @@ from prism_cli.terminal.output import (
 from prism_cli.terminal.progress import progress
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.aio.operations.data_sets import import_data_set
-from prism_client.aio.operations.images import import_image, list_images, pull_image
+from prism_client.aio.operations.images import (
+    delete_image,
+    get_image,
+    import_image,
+    list_images,
+    pull_image,
+)
 from prism_client.data_sets.sources import S3, Links
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import parse_image, short_name, snapshot_name
 from prism_formats.archive import links
-
-#: Timeout for the removal of an image, which can have many files.
-REMOVE_TIMEOUT_S: Final = 120.0
 
 Image = Annotated[
     str,
@@ -146,9 +150,7 @@ def ls(
 )
 def info(settings: Settings, image: Image) -> None:
     """Show an image with its command, user, environment and nodes."""
-    details = call(
-        settings, lambda stubs: stubs.images.GetImage, image_pb2.GetImageRequest(image=image)
-    )
+    details = run_once(settings, get_image, image)
     write_details(settings.format, details, name_of(details), info_rows(details))
 
 
@@ -175,15 +177,7 @@ def rm(
     ] = False,
 ) -> None:
     """Remove the names of images. The files are deleted after their last sandbox or snapshot."""
-
-    def remove(client: Client, image: str) -> tuple[bool, Sequence[NodeFailure]]:
-        request = image_pb2.DeleteImageRequest(image=image, node=node, shared=shared)
-        timeout_s = max(client.connection.timeout_s, REMOVE_TIMEOUT_S)
-        response = client.call(lambda stubs: stubs.images.DeleteImage, request, timeout_s)
-        # No node is named for an image that only the object store had.
-        return bool(response.node_names or not response.failures), response.failures
-
-    remove_each(settings, images, remove)
+    remove_each(settings, images, partial(delete_image, node=node, shared=shared))
 
 
 @command(

@@ -3,20 +3,17 @@
 import sys
 from collections.abc import Sequence
 
-from prism.image.v1 import image_pb2
 from prism.image.v1.image_pb2 import NodeFailure
-from prism.volume.v1 import volume_pb2
 
 from prism_cli.calls import as_error, remove_each
 from prism_cli.command import command
-from prism_cli.image.commands import REMOVE_TIMEOUT_S
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.operations.images import list_images
-from prism_client.aio.volumes import list_volumes
+from prism_client.aio.connection import Connection
+from prism_client.aio.operations.images import delete_image, list_images
+from prism_client.aio.operations.volumes import delete_volume, list_volumes
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_contract.image_names import BUILD_CACHE, is_cache_volume
 
 
@@ -29,8 +26,8 @@ def prune(settings: Settings) -> None:
     The printed size includes layers that stay because other images use them.
     """
     with Client(settings.client_config()) as client:
-        images, failures = run(list_images(client.connection))
-        volumes = run(list_volumes(client.connection))
+        images, failures = client.run(list_images)
+        volumes = client.run(list_volumes)
     images_to_remove = {
         name: image
         for image in images
@@ -44,25 +41,19 @@ def prune(settings: Settings) -> None:
     }
     removed_bytes = 0
 
-    def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
+    async def remove(connection: Connection, name: str) -> tuple[bool, Sequence[NodeFailure]]:
         nonlocal removed_bytes
         if name in volumes_to_remove:
-            request = volume_pb2.DeleteVolumeRequest(name=name)
-            client.call(lambda stubs: stubs.volumes.DeleteVolume, request)
+            await delete_volume(connection, name)
             removed_bytes += volumes_to_remove[name]
             return True, ()
-        timeout_s = max(client.connection.timeout_s, REMOVE_TIMEOUT_S)
-        response = client.call(
-            lambda stubs: stubs.images.DeleteImage,
-            image_pb2.DeleteImageRequest(image=name),
-            timeout_s,
-        )
-        if is_removed := bool(response.node_names or not response.failures):
+        is_removed, failed = await delete_image(connection, name)
+        if is_removed:
             image = images_to_remove[name]
             image.references.remove(name)
             if not image.references:  # the files stay as long as the image has a name
                 removed_bytes += image.size_bytes
-        return is_removed, response.failures
+        return is_removed, failed
 
     try:
         remove_each(settings, (*images_to_remove, *volumes_to_remove), remove)

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 from prism.image.v1 import image_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_registry
 from prism_cli.image.docker_config import read_logins
@@ -19,6 +19,11 @@ from prism_cli.terminal.output import (
     write_each,
     write_list,
     write_removed,
+)
+from prism_client.aio.operations.secrets import (
+    list_registry_logins,
+    log_in_to_registry,
+    log_out_of_registry,
 )
 from prism_client.sync.client import Client
 from prism_contract.image_names import parse_registry
@@ -86,7 +91,7 @@ def login(
     if file is None:
         request = _read_login(registry, username, password_stdin)
         request.all_projects = all_projects
-        response = call(settings, lambda stubs: stubs.registries.Login, request)
+        response = run_once(settings, log_in_to_registry, request)
         write_change(settings.format, response, response.registry)
         return
     requests = read_logins(file, registry)
@@ -95,7 +100,7 @@ def login(
         try:
             for request in requests:
                 request.all_projects = all_projects
-                stored.append(client.call(lambda stubs: stubs.registries.Login, request))
+                stored.append(client.run(log_in_to_registry, request))
         finally:  # after an error, the user must know which passwords the cluster has
             write_each(settings.format, stored, (each.registry for each in stored))
 
@@ -142,8 +147,7 @@ def logout(
 ) -> None:
     """Remove the credentials of the project for a registry. Images on the nodes stay there."""
     registry = parse_registry(registry, "REGISTRY")
-    request = image_pb2.LogoutRequest(registry=registry, all_projects=all_projects)
-    call(settings, lambda stubs: stubs.registries.Logout, request)
+    run_once(settings, log_out_of_registry, registry, all_projects=all_projects)
     write_removed(settings.format, [registry])
 
 
@@ -153,12 +157,9 @@ def logins(settings: Settings) -> None:
 
     The credentials of the project come first. The other credentials apply to all projects.
     """
-    response = call(
-        settings, lambda stubs: stubs.registries.ListLogins, image_pb2.ListLoginsRequest()
-    )
     write_list(
         settings.format,
-        response.logins,
+        run_once(settings, list_registry_logins),
         (
             Column("REGISTRY", lambda login: login.registry),
             Column("USER", lambda login: login.username),

@@ -1,16 +1,14 @@
 """The commands of `prismctl node`."""
 
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from operator import attrgetter, itemgetter
 from typing import Annotated, Any
 
 import typer
-from prism.direct.v1 import direct_pb2
 from prism.node.v1 import node_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_node
 from prism_cli.node.draining import (
@@ -23,14 +21,7 @@ from prism_cli.node.draining import (
     wait_until_lost,
     wait_until_started,
 )
-from prism_cli.node.views import (
-    COLUMNS,
-    PROBLEM_COLUMN,
-    TOP_COLUMNS,
-    ask_all,
-    health_facts,
-    info_rows,
-)
+from prism_cli.node.views import COLUMNS, PROBLEM_COLUMN, TOP_COLUMNS, health_facts, info_rows
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
@@ -44,10 +35,21 @@ from prism_cli.terminal.output import (
     write_removed,
 )
 from prism_cli.watching import Every, Watch, repeat
+from prism_client.aio.operations.nodes import (
+    cordon_node,
+    crash_node,
+    create_node_grant,
+    delete_node,
+    drain_node,
+    get_health,
+    get_node,
+    list_nodes,
+    measure_nodes,
+    uncordon_node,
+)
 from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError, PrismError
 
 Node = Annotated[
@@ -83,16 +85,15 @@ def ls(settings: Settings, watch: Watch = False, every: Every = None) -> None:
 
 
 def _read_nodes(client: Client) -> list[node_pb2.Node]:
-    nodes = (_with_drain_progress(client, node) for node in list_nodes(client))
+    nodes = (_with_drain_progress(client, node) for node in client.run(list_nodes))
     return sorted(nodes, key=lambda node: name_order(node.name))
 
 
 def _with_drain_progress(client: Client, node: node_pb2.Node) -> node_pb2.Node:
     """Return a listed node. If its drain looks complete, add the data that is still on it."""
     if node.HasField("drain_time") and not node.sandboxes:
-        request = node_pb2.GetNodeRequest(node=node.id)
         with suppress(NotFoundError):  # the node was removed after the list
-            return client.call(lambda stubs: stubs.nodes.GetNode, request)
+            return client.run(get_node, node.id)
     return node
 
 
@@ -104,13 +105,11 @@ def info(settings: Settings, node: Node) -> None:
     """
     lines: list[tuple[str, str]] = []
     with Client(settings.client_config()) as client:
-        details = client.call(lambda stubs: stubs.nodes.GetNode, node_pb2.GetNodeRequest(node=node))
+        details = client.run(get_node, node)
         if settings.format is Format.TABLE:
             lines = info_rows(details)
             try:
-                request = node_pb2.GetHealthRequest(node=details.id)
-                health = client.call(lambda stubs: stubs.nodes.GetHealth, request, 5.0)
-                lines += health_facts(health)
+                lines += health_facts(client.run(get_health, details.id))
             except PrismError as error:
                 lines.append(("Health", f"unknown: {error.message}"))
     write_details(settings.format, details, details.name, lines)
@@ -130,17 +129,11 @@ def top(settings: Settings, watch: Watch = False, every: Every = None) -> None:
         write_list(settings.format, measure(client), TOP_COLUMNS, name)
 
 
-def list_nodes(client: Client) -> list[node_pb2.Node]:
-    """Return all nodes of the cluster."""
-    pages = client.pages(lambda stubs: stubs.nodes.ListNodes, node_pb2.ListNodesRequest())
-    return [node for page in pages for node in page.nodes]
-
-
 def measure(client: Client) -> list[dict[str, Any]]:
     """Return the current usage of every node. If a node does not answer, its entry has an error."""
-    nodes = sorted(list_nodes(client), key=lambda node: name_order(node.name))
+    nodes = sorted(client.run(list_nodes), key=lambda node: name_order(node.name))
     measured = []
-    for node, answer in zip(nodes, run(ask_all(client.connection, nodes)), strict=True):
+    for node, answer in zip(nodes, client.run(measure_nodes, nodes), strict=True):
         data: dict[str, Any] = {"node_name": node.name, "node_id": node.id, "error": None}
         if isinstance(answer, str):
             data["error"] = answer
@@ -159,24 +152,21 @@ def grant(settings: Settings, node: Node) -> None:
     node only. It ends with your token, when the agent restarts, or after ten minutes without these
     two calls. Only operators can get it.
     """
-    request = direct_pb2.CreateNodeGrantRequest(node=node)
-    created = call(settings, lambda stubs: stubs.grants.CreateNodeGrant, request)
+    created = run_once(settings, create_node_grant, node)
     write_change(settings.format, created, created.secret)
 
 
 @command("cordon", examples=["prismctl node cordon agent1"])
 def cordon(settings: Settings, node: Node) -> None:
     """Stop placing new sandboxes on a node. Its running sandboxes are not affected."""
-    request = node_pb2.CordonNodeRequest(node=node)
-    updated = call(settings, lambda stubs: stubs.nodes.CordonNode, request)
+    updated = run_once(settings, cordon_node, node)
     write_change(settings.format, updated, updated.name)
 
 
 @command("uncordon", examples=["prismctl node uncordon agent1"])
 def uncordon(settings: Settings, node: Node) -> None:
     """Allow new sandboxes on a node again. This also cancels a drain."""
-    request = node_pb2.UncordonNodeRequest(node=node)
-    updated = call(settings, lambda stubs: stubs.nodes.UncordonNode, request)
+    updated = run_once(settings, uncordon_node, node)
     write_change(settings.format, updated, updated.name)
 
 
@@ -222,8 +212,7 @@ def drain(
         asks = deadline is None and sys.stdin.isatty() and sys.stderr.isatty()
         if names and asks:
             typer.confirm(f"Stop {describe(names)} now?", abort=True, err=True)
-        request = node_pb2.DrainNodeRequest(node=node, deadline=to_duration(deadline))
-        drained = client.call(lambda stubs: stubs.nodes.DrainNode, request)
+        drained = client.run(drain_node, node, to_duration(deadline))
         if names and not asks:
             print_message(f"stopping {describe(names)}; the files are kept")
         if wait:
@@ -277,13 +266,11 @@ def crash(
                 raise typer.BadParameter(
                     "this needs a confirmation, but standard input is not a terminal; add --yes"
                 )
-            get = node_pb2.GetNodeRequest(node=node)
-            found = client.call(lambda stubs: stubs.nodes.GetNode, get)
+            found = client.run(get_node, node)
             question = f"Crash {found.name}, and kill all its sandboxes ({found.sandboxes})?"
             typer.confirm(question, abort=True, err=True)
             node = found.name
-        request = node_pb2.CrashNodeRequest(node=node, downtime=to_duration(downtime))
-        response = client.call(lambda stubs: stubs.nodes.CrashNode, request)
+        response = client.run(crash_node, node, to_duration(downtime))
         lost = wait_until_lost(client, node, Deadline(response.silence.ToNanoseconds() / 1e9))
     write_change(settings.format, lost, lost.name)
 
@@ -307,13 +294,9 @@ def rm(
     the machine again: prismctl invite agent. Its sandboxes stay LOST; to delete them: prismctl rm.
     The machine of a node group is stopped, with all its data.
     """
-    request = node_pb2.DeleteNodeRequest(node=node, force=force)
     with Client(settings.client_config()) as client:
-        lost: Sequence[str] = ()
-        if force:
-            get = node_pb2.GetNodeRequest(node=node)
-            lost = client.call(lambda stubs: stubs.nodes.GetNode, get).only_copies
-        client.call(lambda stubs: stubs.nodes.DeleteNode, request)
+        lost = list(client.run(get_node, node).only_copies) if force else []
+        client.run(delete_node, node, force=force)
     if lost:
         print_message(f"the cluster has lost {only_copy_of(lost)}")
     write_removed(settings.format, [node])

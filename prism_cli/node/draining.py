@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import spinner
+from prism_client.aio.operations.nodes import get_node
 from prism_client.aio.watching import list_sandboxes
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
@@ -80,10 +81,9 @@ def wait_until_lost(client: Client, node: str, silence: Deadline) -> node_pb2.No
     Raises:
         CliError: The downtime has ended first, for example because a new leader reset its timer.
     """
-    request = node_pb2.GetNodeRequest(node=node)
     with spinner(f"waiting until the cluster has lost {node}"):
         while True:
-            found = client.call(lambda stubs: stubs.nodes.GetNode, request)
+            found = client.run(get_node, node)
             if found.state == node_pb2.NODE_STATE_LOST:
                 return found
             if not silence.left_s:
@@ -99,8 +99,7 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
     """
     with spinner("draining") as show:
         while True:
-            request = node_pb2.GetNodeRequest(node=node_id)
-            node = client.call(lambda stubs: stubs.nodes.GetNode, request)
+            node = client.run(get_node, node_id)
             if node.state == node_pb2.NODE_STATE_LOST:
                 raise CliError(f"{node.name} is LOST; its sandboxes may still run when it returns")
             if not node.cordoned:

@@ -1,11 +1,11 @@
 """The commands of `prismctl node-group`."""
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 from prism.node.v1 import node_group_pb2 as pb
 
-from prism_cli.calls import call
+from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.global_options import nothing_to_change
 from prism_cli.node.draining import being_copied, only_copy_of
@@ -13,6 +13,13 @@ from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.output import Column, format_age, write_details, write_list, write_removed
+from prism_client.aio.operations.nodes import (
+    create_node_group,
+    delete_node_group,
+    get_node_group,
+    list_node_groups,
+    update_node_group,
+)
 from prism_client.enums import enum_name
 
 #: Number of recent decisions that `info` shows. The API returns more.
@@ -124,7 +131,7 @@ def create(
         price=price,
         schedule=schedule,
     )
-    _write(settings, _call(settings, "CreateNodeGroup", pb.CreateNodeGroupRequest(group=group)))
+    _write(settings, run_once(settings, create_node_group, group))
 
 
 @command(
@@ -156,7 +163,7 @@ def change(
     changes = (maximum, minimum, option, idle, start_timeout, price, schedule)
     if all(each is None for each in (*changes, remove_option)):
         raise nothing_to_change()
-    group = _call(settings, "GetNodeGroup", pb.GetNodeGroupRequest(name=name))
+    group = run_once(settings, get_node_group, name)
     for key in set(remove_option or ()):
         if key not in group.options:
             raise typer.BadParameter(
@@ -173,7 +180,7 @@ def change(
         price=price,
         schedule=schedule,
     )
-    _write(settings, _call(settings, "UpdateNodeGroup", pb.UpdateNodeGroupRequest(group=group)))
+    _write(settings, run_once(settings, update_node_group, group))
 
 
 @command("ls", examples=["prismctl node-group ls"])
@@ -188,7 +195,7 @@ def ls(settings: Settings) -> None:
         Column("AGE", lambda group: format_age(group.create_time)),
         Column("PROBLEM", lambda group: group.problem or group.limit),
     ]
-    groups = _call(settings, "ListNodeGroups", pb.ListNodeGroupsRequest()).groups
+    groups = run_once(settings, list_node_groups)
     empty = "no node groups; create one: prismctl node-group create"
     write_list(settings.format, groups, columns, lambda group: group.name, empty, by_name=True)
 
@@ -196,7 +203,7 @@ def ls(settings: Settings) -> None:
 @command("info", examples=["prismctl node-group info cpu"])
 def info(settings: Settings, name: Name) -> None:
     """Show a node group with its nodes."""
-    _write(settings, _call(settings, "GetNodeGroup", pb.GetNodeGroupRequest(name=name)))
+    _write(settings, run_once(settings, get_node_group, name))
 
 
 @command(
@@ -204,7 +211,7 @@ def info(settings: Settings, name: Name) -> None:
 )
 def rm(settings: Settings, name: Name) -> None:
     """Remove a node group that has no nodes any more."""
-    _call(settings, "DeleteNodeGroup", pb.DeleteNodeGroupRequest(name=name))
+    run_once(settings, delete_node_group, name)
     write_removed(settings.format, [name])
 
 
@@ -234,10 +241,6 @@ def _apply_options(
         group.start_timeout.FromNanoseconds(int(start_timeout * 1e9))
     for key, value in quantities.parse_pairs(option, "--option", "type=m7i.4xlarge").items():
         group.options[key] = value
-
-
-def _call(settings: Settings, method: str, request: Any) -> Any:
-    return call(settings, lambda stubs: getattr(stubs.node_groups, method), request)
 
 
 def _count(group: pb.NodeGroup) -> str:

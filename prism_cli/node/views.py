@@ -1,10 +1,8 @@
 """Formats nodes for tables, and measures their resource usage."""
 
-import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
-import grpc
 from prism.node.v1 import node_pb2 as pb
 
 from prism_cli.node.draining import being_copied
@@ -12,14 +10,8 @@ from prism_cli.sandbox.protection import describe_lag
 from prism_cli.sandbox.views import runtime_name
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu
-from prism_client.aio.connection import Connection
 from prism_client.enums import enum_name
-from prism_client.failures import Deadline
 
-#: A measurement takes an agent a few milliseconds. After this time, the node counts as unreachable.
-_MEASURE_TIMEOUT_S: Final = 5.0
-#: Limit of concurrent calls on the one connection.
-_IN_FLIGHT_MAX: Final = 64
 _FORMATTERS: Final[dict[str, Callable[[int], str]]] = {
     "cpu_millicores": lambda millicores: f"{round(millicores / 1000, 2):g}",
     "memory_bytes": format_bytes,
@@ -153,24 +145,6 @@ def health_facts(health: pb.GetHealthResponse) -> list[tuple[str, str]]:
 
 
 # ── Measurements ─────────────────────────────────────────────────────────────────────────────
-
-
-async def ask_all(
-    connection: Connection, nodes: Sequence[pb.Node]
-) -> list[pb.GetResourcesResponse | str]:
-    """Ask all nodes for their usage. Return the response or an error message for each node."""
-    link = await connection.connect(Deadline(connection.timeout_s))
-    limit = asyncio.Semaphore(_IN_FLIGHT_MAX)
-
-    async def ask(node: pb.Node) -> pb.GetResourcesResponse | str:
-        request = pb.GetResourcesRequest(node=node.id)
-        async with limit:
-            try:
-                return await link.stubs.nodes.GetResources(request, timeout=_MEASURE_TIMEOUT_S)
-            except grpc.RpcError as error:
-                return connection.to_error(error, link).message
-
-    return await asyncio.gather(*map(ask, nodes))
 
 
 def _used(kind: str, show: Callable[[int], str]) -> Callable[[dict[str, Any]], str]:

@@ -6,17 +6,25 @@ from typing import Annotated, Any, Literal
 import typer
 from prism.project.v1 import project_pb2
 
-from prism_cli.calls import call, check_project
+from prism_cli.calls import check_project, run_once
 from prism_cli.command import command, takes_options
 from prism_cli.completion import complete_project
 from prism_cli.global_options import nothing_to_change
 from prism_cli.option_kinds import time_option
 from prism_cli.project.quota import make_quota
-from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
+from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, thirty_days_ago, write_csv
 from prism_cli.project.views import COLUMNS, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_change, write_details, write_list, write_removed
+from prism_client.aio.operations.projects import (
+    create_project,
+    delete_project,
+    get_project,
+    list_projects,
+    list_usage,
+    update_project,
+)
 from prism_client.aio.options import to_duration
 from prism_client.sync.client import Client
 
@@ -132,7 +140,7 @@ def create(
         on_node_loss=on_node_loss or "",
         repeat_with_network=bool(repeats),
     )
-    project = call(settings, lambda stubs: stubs.projects.CreateProject, request)
+    project = run_once(settings, create_project, request)
     write_change(settings.format, project, project.name)
 
 
@@ -177,7 +185,7 @@ def update(
         on_node_loss=on_node_loss or "",
         repeat_with_network=repeats,
     )
-    project = call(settings, lambda stubs: stubs.projects.UpdateProject, request)
+    project = run_once(settings, update_project, request)
     write_change(settings.format, project, project.name)
     if others := project.independent_regions:
         print_message(
@@ -193,18 +201,14 @@ def ls(settings: Settings) -> None:
     CPU, MEMORY and DISK add up the limits of a project's sandboxes, because these count for its
     quota. For what the sandboxes have really used: prismctl project usage
     """
-    request = project_pb2.ListProjectsRequest()
-    with Client(settings.client_config()) as client:
-        pages = client.pages(lambda stubs: stubs.projects.ListProjects, request)
-        projects = [project for page in pages for project in page.projects]
+    projects = run_once(settings, list_projects)
     write_list(settings.format, projects, COLUMNS, lambda project: project.name, by_name=True)
 
 
 @command("info", examples=["prismctl project info evals"])
 def info(settings: Settings, name: _Name) -> None:
     """Show a project with its limits and what its sandboxes use of them."""
-    request = project_pb2.GetProjectRequest(name=name)
-    project = call(settings, lambda stubs: stubs.projects.GetProject, request)
+    project = run_once(settings, get_project, name)
     write_details(settings.format, project, project.name, info_rows(project))
 
 
@@ -226,8 +230,7 @@ def rm(
     It must have no sandboxes, volumes or snapshots. If it has other data, the command lists it and
     fails, unless you add --delete-data.
     """
-    request = project_pb2.DeleteProjectRequest(name=name, delete_data=delete_data)
-    call(settings, lambda stubs: stubs.projects.DeleteProject, request)
+    run_once(settings, delete_project, name, delete_data=delete_data)
     write_removed(settings.format, [name])
 
 
@@ -263,7 +266,7 @@ def usage(
     Operators see all projects, and others their own.
     """
     with Client(settings.client_config()) as client:
-        rows = add_up(fetch(client, first_day or thirty_days_ago(), last_day), daily=daily)
+        rows = add_up(client.run(list_usage, first_day or thirty_days_ago(), last_day), daily=daily)
         if not rows:  # a project that was removed still has its usage
             check_project(client)
     if file_format == "csv":

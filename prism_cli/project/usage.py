@@ -9,7 +9,6 @@ from typing import Any, Final
 from prism.project.v1 import project_pb2 as pb
 
 from prism_cli.terminal.output import Column
-from prism_client.sync.client import Client
 
 #: The sums, in the order of the columns. The names are those of `DayUsage`.
 _SUMS: Final = tuple(pb.DayUsage.DESCRIPTOR.fields_by_name)[2:]
@@ -33,13 +32,6 @@ DAY: Final = Column("DAY", lambda one: one["day"])
 def thirty_days_ago() -> str:
     """Return the default for the first day of a report."""
     return (datetime.now(UTC).date() - timedelta(30)).isoformat()
-
-
-def fetch(client: Client, first_day: str, last_day: str) -> Iterable[pb.DayUsage]:
-    """Yield the daily usage of all projects that the caller may see."""
-    request = pb.ListUsageRequest(first_day=first_day, last_day=last_day)
-    for page in client.pages(lambda stubs: stubs.projects.ListUsage, request):
-        yield from page.days
 
 
 def add_up(days: Iterable[pb.DayUsage], *, daily: bool) -> list[dict[str, Any]]:

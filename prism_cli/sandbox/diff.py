@@ -16,8 +16,9 @@ from prism_cli.sandbox import options
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import spinner, write_all, write_each, write_lines
+from prism_client.aio.operations.snapshot_files import list_changes, read_changes
 from prism_client.aio.options import check_text
-from prism_client.aio.snapshot_files import LETTERS, list_changes, read_changes
+from prism_client.aio.snapshot_files import LETTERS
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.errors import NotFoundError

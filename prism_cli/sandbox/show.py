@@ -22,6 +22,7 @@ from prism_cli.terminal.output import (
     write_one,
     write_table,
 )
+from prism_client.aio.operations.histories import get_history
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
 from prism_contract.errors import DeadlineError, PrismError
@@ -167,9 +168,8 @@ def _find_history(client: Client, sandbox: sandbox_pb2.Sandbox) -> history_pb2.H
     """Return the history of a sandbox, if it has begun. After an error, it has only a `warning`."""
     if not (sandbox.spec.history.ToNanoseconds() and sandbox.epoch):
         return None
-    request = history_pb2.GetHistoryRequest(sandbox=sandbox.id)
     try:
-        return client.call(lambda stubs: stubs.histories.GetHistory, request, _NODE_TIMEOUT_S)
+        return client.run(get_history, sandbox.id, _NODE_TIMEOUT_S)
     except PrismError as error:
         if error.reason != DeadlineError.reason:
             return history_pb2.History(warning=error.message)

@@ -15,6 +15,7 @@ from prism_cli.snapshot.views import COLUMNS, info_rows
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_details, write_list
 from prism_cli.terminal.quantities import parse_selector
+from prism_client.aio.connection import Connection
 from prism_client.aio.operations.images import delete_snapshot, get_snapshot, list_snapshots
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
@@ -110,7 +111,7 @@ def rm(
 ) -> None:
     """Remove snapshots from all nodes. Sandboxes that were created from them are not affected."""
 
-    def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
-        return True, run(delete_snapshot(client.connection, name)).failures
+    async def remove(connection: Connection, name: str) -> tuple[bool, Sequence[NodeFailure]]:
+        return True, (await delete_snapshot(connection, name)).failures
 
     remove_each(settings, names, remove)

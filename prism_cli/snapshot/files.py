@@ -17,8 +17,8 @@ from prism_cli.sandbox.diff import (
     write_parts,
 )
 from prism_cli.settings import Settings
+from prism_client.aio.operations.snapshot_files import read_snapshot_file
 from prism_client.aio.options import check_text
-from prism_client.aio.snapshot_files import read_snapshot_file
 from prism_client.sync.client import Client
 
 _Snapshot = Annotated[

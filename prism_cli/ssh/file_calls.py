@@ -43,7 +43,7 @@ class FileCalls:
         #: Fields of all requests.
         self.target: Final[dict[str, Any]] = {"sandbox": sandbox, "user": user}
 
-    async def call(self, method: Callable[[Stubs], Callable[..., Any]], request: Any) -> Any:
+    async def call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
         """Make a call, and return the response."""
         with as_sftp_errors():
             return await self._connection.call(method, request)

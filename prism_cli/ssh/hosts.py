@@ -54,9 +54,8 @@ async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
         CliError: The word is both a region and a project. A guess could open a shell in the wrong
             sandbox.
     """
-    from prism.project.v1 import project_pb2
-
     from prism_client.aio.connection import Connection
+    from prism_client.aio.operations.projects import get_project
     from prism_client.aio.operations.regions import list_regions
     from prism_contract.errors import NotFoundError, PermissionDeniedError
 
@@ -64,8 +63,7 @@ async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
     try:
         if all(region.name != word for region in await list_regions(connection)):
             return False
-        request = project_pb2.GetProjectRequest(name=word)
-        await connection.call(lambda stubs: stubs.projects.GetProject, request)
+        await get_project(connection, word)
     except (NotFoundError, PermissionDeniedError):
         return True
     finally:

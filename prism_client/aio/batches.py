@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
-from prism_client.aio.operations.images import COPY_TIMEOUT_S
+from prism_client.aio.operations.timeouts import COPY_TIMEOUT_S
 from prism_client.aio.options import name_option
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
@@ -212,7 +212,7 @@ def create_sandboxes(
             requests=chunk, all_or_nothing=all_or_nothing, spread=spread
         )
         answer = await connection.call(lambda stubs: stubs.sandboxes.BatchCreateSandboxes, request)
-        return answer.results  # type: ignore[no-any-return]
+        return answer.results
 
     chunk_items = BATCH_ITEMS_MAX if is_gang else _CHUNK_ITEMS
     return Batch(connection.timeout_s, requests, send, chunk_items)
@@ -276,7 +276,7 @@ def delete_sandboxes(
     async def send(chunk: Sequence[pb.DeleteSandboxRequest]) -> Sequence[pb.ItemResult]:
         request = pb.BatchDeleteSandboxesRequest(requests=chunk)
         answer = await connection.call(lambda stubs: stubs.sandboxes.BatchDeleteSandboxes, request)
-        return answer.results  # type: ignore[no-any-return]
+        return answer.results
 
     waits = any(request.wait for request in requests)
     chunk_items = _WAITING_CHUNK_ITEMS if waits else _CHUNK_ITEMS

@@ -226,10 +226,10 @@ class Connection:
 
     async def call(
         self,
-        method: Callable[[Stubs], Callable[..., Any]],
+        method: "Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[Any, Response]]",
         request: Any,
         timeout_s: float | None = None,
-    ) -> Any:
+    ) -> Response:
         """Make a call, and retry it while it fails with temporary errors.
 
         A retry sends the same request again, so the request must have a request id or be
@@ -273,7 +273,10 @@ class Connection:
                 raise unreachable from unknown_outcome
             try:
                 start = method(link.stubs)
-                return await attempts.start(link, start, request, timeout=deadline.left_s)
+                response: Response = await attempts.start(
+                    link, start, request, timeout=deadline.left_s
+                )
+                return response
             except grpc.RpcError as rpc_error:
                 error = await self.find_cause(rpc_error, link, deadline)
             finally:
@@ -308,7 +311,7 @@ class Connection:
 
     async def pages(
         self,
-        method: Callable[[Stubs], Callable[..., Any]],
+        method: Callable[[Stubs], Any],
         request: Any,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import grpc
 import grpc.aio
-from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.access import create_port_ticket
 from prism_client.aio.waking import may_wake, open_when_ready, wake
 from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
@@ -354,10 +354,8 @@ async def create_url(
         await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
     if public:
         return public_url
-    ticket_request = access_pb2.CreatePortTicketRequest(sandbox=sandbox.id, port=port)
-    ticket_request.ttl.FromNanoseconds(round(ttl_s * 1e9))
-    response = await connection.call(lambda stubs: stubs.access.CreatePortTicket, ticket_request)
-    return make_url(gateway, sandbox, port, response.ticket)
+    ticket = await create_port_ticket(connection, sandbox.id, port, ttl_s)
+    return make_url(gateway, sandbox, port, ticket)
 
 
 async def forward_to_address(stream: PortStream, address: Address) -> None:

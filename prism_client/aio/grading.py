@@ -32,8 +32,9 @@ from prism_client.aio.grading_links import (
 from prism_client.aio.history_models import StepReference
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
 from prism_client.aio.operations.images import apply_snapshot, get_snapshot
+from prism_client.aio.operations.snapshot_files import list_changes, read_changes
 from prism_client.aio.options import SandboxOptions, check_text, make_request, start_timeout_s
-from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
+from prism_client.aio.snapshot_files import path_of
 from prism_client.aio.streams.archives import send
 from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError

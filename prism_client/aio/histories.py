@@ -1,8 +1,7 @@
 """The histories of sandboxes: their steps, each with its command, its output and its files."""
 
-import copy
 import shlex
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal, SupportsFloat, cast
 
@@ -11,7 +10,13 @@ from prism.history.v1 import history_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.history_models import HistoryInfo, HistoryList
 from prism_client.aio.models import to_datetime
-from prism_client.aio.operations.images import COPY_TIMEOUT_S
+from prism_client.aio.operations.histories import (
+    annotate_history,
+    delete_history,
+    get_history,
+    list_histories,
+    list_steps,
+)
 from prism_client.aio.options import check_list, check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
@@ -19,8 +24,7 @@ from prism_client.enums import enum_name
 from prism_client.errors import IncompleteListError
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
-from prism_contract.limits import PAGE_SIZE_MAX
-from prism_contract.names import is_id, validate_name
+from prism_contract.names import validate_name
 
 StepKind = Literal["command", "file_call", "mark", "turn", "save", "notice", "start", "end"]
 #: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
@@ -43,36 +47,6 @@ def command_of(step: pb.Step) -> str:
         return " ".join(argv)
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].rpartition("/")[2] in _SHELLS
     return argv[-1] if is_script else shlex.join(argv)
-
-
-async def list_histories(
-    connection: Connection, request: pb.ListHistoriesRequest, limit: int | None
-) -> AsyncIterator[pb.ListHistoriesResponse]:
-    """Yield the pages of a search, with at most `limit` histories in all."""
-    request = copy.copy(request)
-    count = 0
-    # For a changed path, the nodes may have to read many histories.
-    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S) if request.changed else None
-    while limit is None or count < limit:
-        request.page_size = PAGE_SIZE_MAX if limit is None else min(PAGE_SIZE_MAX, limit - count)
-        page = await connection.call(
-            lambda stubs: stubs.histories.ListHistories, request, timeout_s
-        )
-        yield page
-        if not page.next_page_token:
-            return
-        request.page_token = page.next_page_token
-        count += len(page.histories)
-
-
-async def list_steps(
-    connection: Connection, request: pb.ListStepsRequest
-) -> AsyncIterator[pb.ListStepsResponse]:
-    """Yield the pages with the steps of a history."""
-    # The node may first have to save a large step, or to fetch the history.
-    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
-    async for page in connection.pages(lambda stubs: stubs.histories.ListSteps, request, timeout_s):
-        yield page
 
 
 class Omissions:
@@ -106,9 +80,8 @@ async def read_history(
     region, _, sandbox = check_text("sandbox", sandbox).rpartition("/")
     if region:  # an old id does not name its region
         connection = connection.in_region(validate_name(region, "region"))
-    request = pb.GetHistoryRequest(sandbox=sandbox)
     # Use the id from here on, because another sandbox can take the name between two pages.
-    history = await connection.call(lambda stubs: stubs.histories.GetHistory, request)
+    history = await get_history(connection, sandbox)
     steps_request = pb.ListStepsRequest(
         sandbox=history.sandbox_id, first_step=first, search=check_text("search", search)
     )
@@ -318,7 +291,7 @@ class AsyncHistories:
             metadata=check_texts("metadata", metadata),
             remove=[check_text("remove", each) for each in remove],
         )
-        await self._connection.call(lambda stubs: stubs.histories.AnnotateHistory, request)
+        await annotate_history(self._connection, request)
 
     async def get(self, sandbox: str) -> HistoryInfo:
         """Return the history of the sandbox with an id or a name.
@@ -326,8 +299,7 @@ class AsyncHistories:
         Raises:
             NotFoundError: The sandbox has no history, or its history has expired.
         """
-        request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
-        history = await self._connection.call(lambda stubs: stubs.histories.GetHistory, request)
+        history = await get_history(self._connection, check_text("sandbox", sandbox))
         return HistoryInfo.from_proto(history)
 
     async def delete(self, sandbox: str) -> None:
@@ -337,12 +309,7 @@ class AsyncHistories:
             NotFoundError: The sandbox has no history.
             WrongStateError: The sandbox still exists.
         """
-        # A retry needs the id: after the removal, the name can mean an older history.
-        if not is_id(check_text("sandbox", sandbox), "sb"):
-            region, slash, _ = sandbox.rpartition("/")  # an old id does not name its region
-            sandbox = region + slash + (await self.get(sandbox)).sandbox_id
-        request = pb.DeleteHistoryRequest(sandbox=sandbox)
-        await self._connection.call(lambda stubs: stubs.histories.DeleteHistory, request)
+        await delete_history(self._connection, check_text("sandbox", sandbox))
 
 
 def _check_scores(scores: object) -> dict[str, float]:

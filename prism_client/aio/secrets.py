@@ -8,6 +8,7 @@ from prism.secret.v1 import secret_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import SecretInfo
+from prism_client.aio.operations.secrets import create_secret, delete_secret, list_secrets
 from prism_client.aio.options import check_list, check_text
 from prism_contract.errors import InvalidArgumentError
 
@@ -26,9 +27,7 @@ class AsyncSecrets:
 
     async def list(self) -> list[SecretInfo]:
         """Return all secrets without their values, in order of their names."""
-        request = pb.ListSecretsRequest()
-        answer = await self._connection.call(lambda stubs: stubs.secrets.ListSecrets, request)
-        return [SecretInfo.from_proto(each) for each in answer.secrets]
+        return [SecretInfo.from_proto(each) for each in await list_secrets(self._connection)]
 
     async def create(
         self,
@@ -66,8 +65,7 @@ class AsyncSecrets:
             replace=replace,
             readable=readable,
         )
-        stored = await self._connection.call(lambda stubs: stubs.secrets.CreateSecret, request)
-        return SecretInfo.from_proto(stored)
+        return SecretInfo.from_proto(await create_secret(self._connection, request))
 
     async def delete(self, name: str) -> None:
         """Delete a secret.
@@ -76,8 +74,7 @@ class AsyncSecrets:
             NotFoundError: There is no secret with this name.
             WrongStateError: A sandbox uses it; the message names the sandbox.
         """
-        request = pb.DeleteSecretRequest(name=check_text("name", name))
-        await self._connection.call(lambda stubs: stubs.secrets.DeleteSecret, request)
+        await delete_secret(self._connection, check_text("name", name))
 
 
 def _check_value(value: object) -> str:

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
+from prism_client.aio.connection import Connection, send_known_recoveries
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
@@ -20,13 +20,19 @@ from prism_client.aio.copying import (
     check_size,
     run_copy,
 )
-from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
-from prism_client.aio.operations.images import COPY_TIMEOUT_S
+from prism_client.aio.operations.snapshot_files import (
+    DIFF_BYTES_MAX,
+    Reset,
+    list_changes,
+    list_snapshot_files,
+    read_changes,
+    read_snapshot_file,
+    stat_snapshot_file,
+)
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, PrismError
-from prism_contract.limits import MIB
 from prism_contract.threads import run_in_thread
 
 Format = Literal["tar", "patch", "text-patch"]
@@ -41,76 +47,6 @@ LETTERS: Final = {
     pb.CHANGE_TYPE_CHANGED: "C",
     pb.CHANGE_TYPE_REMOVED: "D",
 }
-#: Size limit for a list of changes or a patch in memory, because a sandbox controls their size.
-DIFF_BYTES_MAX: Final = 256 * MIB
-#: Discards the responses so far, so that a broken stream can begin again.
-Reset = Callable[[], object] | None
-
-
-async def _stream(
-    connection: Connection, method: Callable[[Stubs], Any], request: Any, reset: Reset = None
-) -> AsyncGenerator[Any, None]:
-    """Yield the responses of a call. Without `reset`, it is retried only before the first one."""
-    reconnection = Reconnection(connection, on_sandbox=True)
-    furthest = 0
-    while True:
-        received = 0
-        # The node may first have to scan a sandbox, or to fetch a snapshot.
-        responses: Any = connection.stream(
-            method, request, idle_timeout_s=_timeout_s(connection), attempts=reconnection.attempts
-        )
-        try:
-            async with aclosing(responses):
-                async for response in responses:
-                    received += 1
-                    if received > furthest:
-                        furthest = received
-                        reconnection.reset()  # a later outage gets its own timeout
-                    yield response
-            return
-        except PrismError as error:
-            if furthest and reset is None:
-                raise
-            await reconnection.wait(error)
-            if reset is not None:
-                reset()
-
-
-def _timeout_s(connection: Connection) -> float:
-    return max(connection.timeout_s, COPY_TIMEOUT_S)
-
-
-async def list_changes(
-    connection: Connection, request: pb.ListChangesRequest, limit: int = DIFF_BYTES_MAX
-) -> pb.ListChangesResponse:
-    """Return the paths that differ, as one response.
-
-    Raises:
-        ClientError: The list is larger than `limit` bytes; the reason is DIFF_TOO_LARGE.
-    """
-    merged = pb.ListChangesResponse()
-    size = 0
-
-    def reset() -> None:
-        nonlocal merged, size
-        merged = pb.ListChangesResponse()
-        size = 0
-
-    stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request, reset)
-    async with aclosing(stream):
-        async for response in stream:
-            if (size := size + response.ByteSize()) > limit:
-                text = "too many paths have changed: compare only one directory"
-                raise ClientError(text, reason="DIFF_TOO_LARGE")
-            merged.MergeFrom(response)
-    return merged
-
-
-def read_changes(
-    connection: Connection, request: pb.ReadChangesRequest, reset: Reset = None
-) -> AsyncGenerator[pb.ReadChangesResponse, None]:
-    """Yield a patch or an archive in parts."""
-    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadChanges, request, reset)
 
 
 async def read_patch(
@@ -121,14 +57,6 @@ async def read_patch(
         partial(read_changes, connection, request), limit, "the patch", "DIFF_TOO_LARGE"
     )
     return data.decode(errors="replace")
-
-
-def read_snapshot_file(
-    connection: Connection, name: str, path: str, reset: Reset = None
-) -> AsyncGenerator[Any, None]:
-    """Yield the responses with the data of a file in a snapshot."""
-    request = pb.ReadSnapshotFileRequest(snapshot=name, path=check_text("path", path))
-    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadSnapshotFile, request, reset)
 
 
 def path_of(change: pb.Change) -> str:
@@ -337,15 +265,12 @@ class AsyncSnapshotFiles:
             WrongStateError: There are over 10,000, or their names are too long for one response;
                 the reason is TOO_MANY_FILES.
         """
-        request = pb.ListSnapshotFilesRequest(snapshot=self._name, path=check_text("path", path))
-        answer = await self._call(lambda stubs: stubs.snapshot_files.ListSnapshotFiles, request)
-        return [FileInfo.from_proto(each) for each in answer.files]
+        entries = await list_snapshot_files(self._connection, self._name, path)
+        return [FileInfo.from_proto(each) for each in entries]
 
     async def stat(self, path: str) -> FileInfo:
         """Return the attributes of a path. A symbolic link is not followed."""
-        request = pb.StatSnapshotFileRequest(snapshot=self._name, path=check_text("path", path))
-        answer = await self._call(lambda stubs: stubs.snapshot_files.StatSnapshotFile, request)
-        return FileInfo.from_proto(answer)
+        return FileInfo.from_proto(await stat_snapshot_file(self._connection, self._name, path))
 
     async def exists(self, path: str) -> bool:
         """Return whether there is a file, a directory or a symbolic link at the path."""
@@ -377,9 +302,6 @@ class AsyncSnapshotFiles:
         if check and result.failed:
             raise CopyError(result)
         return result
-
-    async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
-        return await self._connection.call(method, request, _timeout_s(self._connection))
 
 
 class AsyncSnapshot(str):

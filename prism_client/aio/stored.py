@@ -11,6 +11,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.operations.data_sets import import_data_set
 from prism_client.aio.operations.images import (
+    delete_image,
     delete_snapshot,
     get_snapshot,
     list_images,
@@ -206,7 +207,6 @@ class AsyncImages:
             WrongStateError: A sandbox uses the image.
             PrismError: A node keeps the image for another reason, for example because it is shared.
         """
-        request = image_pb2.DeleteImageRequest(image=check_text("image", image))
-        answer = await self._connection.call(lambda stubs: stubs.images.DeleteImage, request)
-        if answer.failures:
-            raise error_of(answer.failures[0])
+        _, failures = await delete_image(self._connection, check_text("image", image))
+        if failures:
+            raise error_of(failures[0])

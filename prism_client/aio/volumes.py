@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from prism.volume.v1 import volume_pb2 as pb
-
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import VolumeInfo
+from prism_client.aio.operations.volumes import (
+    create_volume,
+    delete_volume,
+    get_volume,
+    list_volumes,
+)
 from prism_client.aio.options import check_text, to_bytes
 
 
@@ -31,9 +35,7 @@ class AsyncVolumes:
         Raises:
             NotFoundError: There is no volume with this name.
         """
-        request = pb.GetVolumeRequest(name=check_text("name", name))
-        volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
-        return VolumeInfo.from_proto(volume)
+        return VolumeInfo.from_proto(await get_volume(self._connection, check_text("name", name)))
 
     async def create(
         self, name: str, *, size: int | str = 0, network_storage: bool = False
@@ -50,12 +52,10 @@ class AsyncVolumes:
             AlreadyExistsError: A volume with this name exists, but has other settings.
             WrongStateError: The nodes have no network storage in common.
         """
-        request = pb.CreateVolumeRequest(
-            name=check_text("name", name),
-            size_bytes=to_bytes("size", size),
-            network_storage=network_storage,
+        check_text("name", name)
+        created = await create_volume(
+            self._connection, name, to_bytes("size", size), network_storage=network_storage
         )
-        created = await self._connection.call(lambda stubs: stubs.volumes.CreateVolume, request)
         return VolumeInfo.from_proto(created)
 
     async def delete(self, name: str) -> None:
@@ -65,11 +65,4 @@ class AsyncVolumes:
             NotFoundError: There is no volume with this name.
             WrongStateError: A sandbox uses it; the message names the sandbox.
         """
-        request = pb.DeleteVolumeRequest(name=check_text("name", name))
-        await self._connection.call(lambda stubs: stubs.volumes.DeleteVolume, request)
-
-
-async def list_volumes(connection: Connection) -> list[pb.Volume]:
-    """Return all volumes of a cluster, in order of their names."""
-    pages = connection.pages(lambda stubs: stubs.volumes.ListVolumes, pb.ListVolumesRequest())
-    return [volume async for page in pages for volume in page.volumes]
+        await delete_volume(self._connection, check_text("name", name))

@@ -12,7 +12,8 @@ from prism.node.v1 import node_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import WarmedImage
-from prism_client.aio.operations.images import list_images, pull_image
+from prism_client.aio.operations.images import delete_image, list_images, pull_image
+from prism_client.aio.operations.nodes import get_resources, list_nodes
 from prism_client.compat import TaskGroup
 from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
@@ -97,21 +98,18 @@ async def _find_nodes(
     connection: Connection, disk_bytes: int, selector: Mapping[str, str]
 ) -> list[_Node]:
     """Return the reachable nodes that accept new sandboxes."""
-    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, node_pb2.ListNodesRequest())
     suitable = [
         node
-        async for page in pages
-        for node in page.nodes
+        for node in await list_nodes(connection)
         if node.state == node_pb2.NODE_STATE_READY and node.pulls_images and not node.cordoned
         if selector.items() <= {**node.labels, NODE_LABEL: node.id}.items()
     ]
     semaphore = asyncio.Semaphore(_CONCURRENT_QUERIES_MAX)
 
     async def measure(node: node_pb2.Node) -> _Node | None:
-        request = node_pb2.GetResourcesRequest(node=node.id)
         with contextlib.suppress(PrismError):
             async with semaphore:
-                answer = await connection.call(lambda stubs: stubs.nodes.GetResources, request)
+                answer = await get_resources(connection, node.id)
             limit_bytes = answer.data.limit_bytes
             return _Node(
                 node.name, min(disk_bytes, limit_bytes) or int(limit_bytes * _DEFAULT_DISK_FRACTION)
@@ -214,10 +212,9 @@ class _Warming:
     async def _undo_pull(self, node: _Node, reference: str, digest: str) -> None:
         """Remove an image that is too large, unless the node had it before."""
         if digest not in node.initial_images:
-            request = pb.DeleteImageRequest(image=reference, node=node.name)
             # The deletion fails if the image is in use now, or if the user is not an admin.
             with contextlib.suppress(PrismError):
-                await self._connection.call(lambda stubs: stubs.images.DeleteImage, request)
+                await delete_image(self._connection, reference, node.name)
 
     async def check(self, results: list[WarmedImage]) -> list[WarmedImage]:
         """Return the results, corrected for the images that nodes have removed meanwhile."""

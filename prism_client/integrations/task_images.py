@@ -9,16 +9,16 @@ from dataclasses import replace
 from typing import Final
 from weakref import WeakValueDictionary
 
-from prism.image.v1 import image_pb2
 from prism.node.v1 import node_pb2
 
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.images import get_image
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.options import SandboxOptions
 from prism_client.compose.model import Project
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image
-from prism_contract.limits import PAGE_SIZE_MAX
 
 #: The options of a sandbox that can use the internet, but not the node's own network.
 INTERNET: Final[SandboxOptions] = {"allow": ["0.0.0.0/0", "::/0"], "allow_dns": ["*"]}
@@ -105,8 +105,7 @@ def _full_name(image: str) -> str:
 
 async def _exists(connection: Connection, image: str) -> bool:
     try:
-        request = image_pb2.GetImageRequest(image=image)
-        stored = await connection.call(lambda stubs: stubs.images.GetImage, request)
+        stored = await get_image(connection, image)
     except NotFoundError:
         return False
     return bool(stored.redundancy.reachable or not stored.redundancy.wanted)
@@ -114,7 +113,5 @@ async def _exists(connection: Connection, image: str) -> bool:
 
 async def _have_internet(connection: Connection) -> bool:
     """Return whether sandboxes on any node can connect to other machines."""
-    request = node_pb2.ListNodesRequest(page_size=PAGE_SIZE_MAX)
-    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, request)
-    nodes = [node async for page in pages for node in page.nodes]
+    nodes = await list_nodes(connection)
     return any(node.state == node_pb2.NODE_STATE_READY and node.egress.ready for node in nodes)

@@ -10,9 +10,7 @@ from typing_extensions import Unpack
 
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
-from prism_client.aio.options import (
-    SandboxOptions,
-)
+from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import Result, Usage
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
 from prism_client.hints import HintsMixin

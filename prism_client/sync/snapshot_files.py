@@ -13,13 +13,8 @@ from prism_client.aio.copying import (
     CopyResult,
 )
 from prism_client.aio.models import FileInfo
-from prism_client.aio.snapshot_files import (
-    DIFF_BYTES_MAX,
-    AsyncDiff,
-    AsyncSnapshot,
-    AsyncSnapshotFiles,
-    Format,
-)
+from prism_client.aio.operations.snapshot_files import DIFF_BYTES_MAX
+from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, AsyncSnapshotFiles, Format
 from prism_client.sync.event_loop import run
 
 

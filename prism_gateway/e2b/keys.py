@@ -16,9 +16,10 @@ from weakref import WeakKeyDictionary
 from prism.access.v1 import access_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.access import get_caller, list_tokens
 from prism_client.errors import UnreachableError
 from prism_contract.errors import PrismError
-from prism_gateway.cluster import Cluster, SharedCalls, get_caller
+from prism_gateway.cluster import Cluster, SharedCalls
 from prism_gateway.responses import RefusedError
 
 #: Maximum age of the cached list of keys. So a revoked key is refused within a second.
@@ -156,12 +157,11 @@ class Keys:
 
     async def _refresh(self) -> None:
         asked_s = time.monotonic()
-        request = pb.ListTokensRequest(local_use_only=True)
-        answer = await self._cluster.own.call(lambda stubs: stubs.access.ListTokens, request)
+        tokens = await list_tokens(self._cluster.own, local_use_only=True)
         now_ms = time.time() * 1000
         self._tokens = {
             f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.id)
-            for token in answer.tokens
+            for token in tokens
             if token.role >= pb.ROLE_USER
             and not token.suspended
             and not 0 < token.expire_time.ToMilliseconds() <= now_ms

@@ -3,13 +3,12 @@
 `/session/login` sends the browser to the provider, which sends it back to `/session/callback`.
 """
 
-import base64
-import hashlib
 import secrets
 from typing import Final
 
 from prism.access.v1 import login_pb2 as pb
 
+from prism_client.aio.operations.access import finish_login, start_login
 from prism_contract.errors import PrismError, UnauthenticatedError
 from prism_gateway.cluster import Cluster
 from prism_gateway.hosts import Headers
@@ -90,13 +89,8 @@ class Logins:
         is_secure = _SECURE in flags
         state = secrets.token_urlsafe(24)
         verifier = secrets.token_urlsafe(48)
-        digest = hashlib.sha256(verifier.encode()).digest()
-        request = pb.StartLoginRequest(
-            redirect_uri=_redirect_uri(headers, is_secure=is_secure),
-            state=state,
-            code_challenge=base64.urlsafe_b64encode(digest).rstrip(b"=").decode(),
-        )
-        started = await self._cluster.own.call(lambda stubs: stubs.logins.StartLogin, request)
+        redirect_uri = _redirect_uri(headers, is_secure=is_secure)
+        started = await start_login(self._cluster.own, redirect_uri, state, verifier)
         # Use SameSite=Lax, because a Strict cookie is not sent on the redirect from the provider.
         value = ".".join((state, verifier, *flags))
         cookie = make_cookie(_COOKIE, value, is_secure=is_secure, valid_s=_VALID_S, same_site="Lax")
@@ -119,7 +113,7 @@ class Logins:
         )
         request = pb.FinishLoginRequest(authorization=proof, project=query.get("project", ""))
         try:
-            done = await self._cluster.own.call(lambda stubs: stubs.logins.FinishLogin, request)
+            done = await finish_login(self._cluster.own, request)
         except UnauthenticatedError:
             if _REPEATED in flags:
                 raise

@@ -5,12 +5,12 @@ import contextlib
 from typing import Any, Final
 
 from google.protobuf import json_format
-from prism.access.v1 import access_pb2, login_pb2
 
+from prism_client.aio.operations.access import end_login, get_caller, get_login_provider
 from prism_contract.errors import InvalidArgumentError, PrismError, UnauthenticatedError
 from prism_contract.limits import KIB
 from prism_daemon_base.tokens import is_token
-from prism_gateway.cluster import Cluster, get_caller
+from prism_gateway.cluster import Cluster
 from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import parse_json
 from prism_gateway.responses import (
@@ -73,9 +73,7 @@ class Sessions:
         # Without the cookie, the token is gone from the browser, also if the cluster is down.
         with contextlib.suppress(PrismError, TimeoutError):
             async with asyncio.timeout(_END_TIMEOUT_S):
-                await self._cluster.connect(token).call(
-                    lambda stubs: stubs.access.EndLogin, access_pb2.EndLoginRequest()
-                )
+                await end_login(self._cluster.connect(token))
 
     async def _describe(self, scope: Scope) -> dict[str, Any]:
         try:
@@ -87,8 +85,7 @@ class Sessions:
 
     async def _find_provider(self) -> dict[str, str]:
         """Return the name of the identity provider with which people sign in, if there is one."""
-        request = login_pb2.GetLoginProviderRequest()
-        found = await self._cluster.own.call(lambda stubs: stubs.logins.GetLoginProvider, request)
+        found = await get_login_provider(self._cluster.own)
         return {"provider": found.name} if found.name else {}
 
     def _to_state(self, caller: Any) -> dict[str, Any]:

@@ -17,11 +17,12 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.access import get_caller
 from prism_contract.errors import PrismError
 from prism_contract.limits import GIB, MIB, project_limit
 from prism_contract.names import shorten
 from prism_daemon_base.fairness import SharedSlots
-from prism_gateway.cluster import Cluster, get_caller, may_run_programs
+from prism_gateway.cluster import Cluster, may_run_programs
 from prism_gateway.hosts import Headers, came_by_https
 from prism_gateway.json_limits import check_json
 from prism_gateway.responses import (

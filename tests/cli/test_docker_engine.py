@@ -51,7 +51,7 @@ _IMAGES = [
 ]
 
 
-async def _answer(_method: Any, request: Any) -> Any:
+async def _answer(_method: Any, request: Any, *_: Any) -> Any:
     if isinstance(request, image_pb2.DeleteImageRequest):
         return image_pb2.DeleteImageResponse()
     for image in _IMAGES:
@@ -62,7 +62,7 @@ async def _answer(_method: Any, request: Any) -> Any:
 
 @pytest.fixture
 async def engine() -> AsyncIterator[Engine]:
-    engine = Engine(Mock(call=_answer), pb.CreateSandboxRequest(), {}, Mock())
+    engine = Engine(Mock(call=_answer, timeout_s=30), pb.CreateSandboxRequest(), {}, Mock())
     with patch.object(engine.images, "all", return_value=_IMAGES):
         yield engine
     await _close(engine)

@@ -130,6 +130,7 @@ async def test_a_node_that_keeps_an_image_is_reported(engine: Mock) -> None:
     engine.containers = {}
     failure = pb.NodeFailure(node_name="a", code=14, message="no answer")
     response = pb.DeleteImageResponse(failures=[failure])
+    engine.connection.timeout_s = 30
     engine.connection.call = AsyncMock(return_value=response)
     with pytest.raises(PrismError, match="no answer"):
         await images.remove(engine, request(), "app:1")

@@ -21,7 +21,9 @@ from prism_client.aio import channels
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import take_submission
 from prism_client.aio.operations.images import list_images, list_snapshots
-from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles, list_changes
+from prism_client.aio.operations.snapshot_files import list_changes
+from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles
+from prism_client.aio.stored import AsyncImages
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import load_config
 from prism_client.errors import ClientError
@@ -195,3 +197,10 @@ async def test_a_list_names_each_node_that_has_missed_one_of_its_pages() -> None
 
     assert await list_images(Mock(pages=pages)) == ([], [failure])
     assert await list_snapshots(Mock(pages=pages)) == ([], [failure])
+
+
+async def test_the_removal_of_an_image_may_take_longer_than_other_calls() -> None:
+    connection = Mock(timeout_s=30, call=AsyncMock(return_value=image_pb2.DeleteImageResponse()))
+    await AsyncImages(connection).delete("app")
+    _, _, timeout_s = connection.call.call_args.args
+    assert timeout_s == 120

@@ -70,8 +70,6 @@ async def test_only_an_import_that_has_begun_waits_for_a_control_node_to_restart
     call = Mock(write=AsyncMock(), finish=AsyncMock(side_effect=[BROKEN, done]))
     module = f"prism_client.aio.operations.{kind}"
     monkeypatch.setattr(f"{module}.RequestStream", Mock(return_value=call))
-        f"prism_client.aio.operations.{kind}.RequestStream", Mock(return_value=call)
-    )
     monkeypatch.setattr("prism_client.aio.connection.retry_delay_s", lambda *_: 0)
     down = UnreachableError("no answer")
     connection = Mock(timeout_s=30, connect=AsyncMock(return_value=Mock()), call=AsyncMock())

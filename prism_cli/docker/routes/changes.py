@@ -8,7 +8,7 @@ from prism.snapshot.v1 import files_pb2 as pb
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call
 from prism_client.aio.binds import MARK
-from prism_client.aio.snapshot_files import list_changes
+from prism_client.aio.operations.snapshot_files import list_changes
 
 #: Docker's `Kind` of a path that was changed.
 _MODIFIED: Final = 0

@@ -23,14 +23,19 @@ from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters, format_time
 from prism_client.aio.binds import MARK
 from prism_client.aio.lifecycle import start_sandbox
-from prism_client.aio.operations.images import export_image, import_image, pull_image, push_image
+from prism_client.aio.operations.images import (
+    commit_disk,
+    delete_image,
+    export_image,
+    import_image,
+    pull_image,
+    push_image,
+)
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image, short_name, without_tag
 
-#: Limit for a commit, which reads the whole disk.
-_COMMIT_TIMEOUT_S: Final = 6 * 3600.0
 #: The settings of a container that an image can have.
 _IMAGE_SETTINGS: Final = (
     *("Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "Labels", "Shell", "StopSignal"),
@@ -362,11 +367,10 @@ async def remove(engine: Engine, call: Call, name: str) -> Any:
 async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> list[dict[str, str]]:
     done = []
     for reference in references:
-        request = pb.DeleteImageRequest(image=reference)
-        response = await engine.connection.call(lambda stubs: stubs.images.DeleteImage, request)
-        for failure in response.failures:
-            if not response.node_names:
-                raise error_of(failure)
+        is_removed, failures = await delete_image(engine.connection, reference)
+        if not is_removed:
+            raise error_of(failures[0])
+        for failure in failures:
             engine.warn(f"node {failure.node_name} may still have {reference}: {failure.message}")
         emit_image_event(engine, "untag", image.digest, reference)
         if short_name(reference) in tags_of(image):
@@ -402,9 +406,7 @@ async def commit(engine: Engine, call: Call) -> None:
         # Wait for the sandbox, which may still be starting.
         await box.handle.info()
         request.sandbox = box.sandbox.id
-        image = await box.connection.call(
-            lambda stubs: stubs.images.CommitSandbox, request, _COMMIT_TIMEOUT_S
-        )
+        image = await commit_disk(box.connection, request)
     engine.images.forget()
     engine.parents[image.digest] = container.image_id
     container.emit_event("commit")

@@ -10,7 +10,12 @@ from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.settings import volume_name
 from prism_cli.docker.values import NAME, Fields, Filters, format_time, new_id
-from prism_client.aio.volumes import AsyncVolumes, list_volumes
+from prism_client.aio.operations.volumes import (
+    create_volume,
+    delete_volume,
+    get_volume,
+    list_volumes,
+)
 from prism_contract.errors import NotFoundError, WrongStateError
 from prism_contract.image_names import is_cache_volume
 
@@ -30,10 +35,7 @@ async def _get(engine: Engine, name: str) -> pb.Volume:
     try:
         if not NAME.fullmatch(name):
             raise NotFoundError(name)
-        request = pb.GetVolumeRequest(name=volume_name(name))
-        volume: pb.Volume = await engine.connection.call(
-            lambda stubs: stubs.volumes.GetVolume, request
-        )
+        volume = await get_volume(engine.connection, volume_name(name))
     except NotFoundError:
         raise DockerError(404, f"get {name}: no such volume") from None
     if name != volume.name:
@@ -46,7 +48,7 @@ async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb
     try:
         return await _get(engine, name)
     except DockerError:
-        await AsyncVolumes(engine.connection).create(volume_name(name))
+        await create_volume(engine.connection, volume_name(name))
     engine.volumes[volume_name(name)] = name, labels
     engine.events.add("volume", "create", name, {"driver": "local"})
     volume = await _get(engine, name)
@@ -81,7 +83,7 @@ def _users(engine: Engine, volume: pb.Volume) -> list[str]:
 
 
 async def _delete(engine: Engine, volume: pb.Volume) -> str:
-    await AsyncVolumes(engine.connection).delete(volume.name)
+    await delete_volume(engine.connection, volume.name)
     name, _ = engine.volumes.pop(volume.name, (volume.name, {}))
     engine.events.add("volume", "destroy", name, {"driver": "local"})
     return name

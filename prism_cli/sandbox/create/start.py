@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 import typer
-from prism.project.v1 import project_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
@@ -32,6 +31,7 @@ from prism_cli.terminal.progress import Advance, progress
 from prism_client.aio.batches import Batch, create_sandboxes, delete_all
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.images import apply_snapshot, get_snapshot
+from prism_client.aio.operations.projects import get_project
 from prism_client.aio.watching import (
     NO_SUITABLE_NODE,
     READY,
@@ -130,9 +130,7 @@ async def _show_quota(connection: Connection, show: Callable[[str], None]) -> No
     while True:
         await asyncio.sleep(_QUOTA_INTERVAL_S)
         with suppress(PrismError):
-            project = await connection.call(
-                lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest()
-            )
+            project = await get_project(connection)
             text = f"waiting for the quota of project {project.name}: {describe_quota(project)}"
             if not sys.stderr.isatty():
                 print_message(text)

@@ -26,6 +26,8 @@ from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_e
 from prism_client.aio.connection import CleanupStack, Connection
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.operations.images import (
+    commit_disk,
+    get_image,
     import_image,
     list_images,
 )
@@ -50,8 +52,6 @@ _ARCHITECTURES: Final = ("amd64", "arm64")
 #: RUN commands get these ARGs even if the Dockerfile does not declare them. They affect neither the
 #: image nor the cache keys.
 _PROXIES: Final = ("ALL_PROXY", "FTP_PROXY", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
-#: Timeout of the call that stores the sandbox of a stage as an image.
-_COMMIT_TIMEOUT_S: Final = 3600.0
 #: The sandbox of a stage waits while other stages are built.
 _IDLE_TIMEOUT_S: Final = 6 * 3600.0
 #: The description of an instruction is truncated after this many characters.
@@ -342,10 +342,7 @@ class _Build:
             settings_json=json.dumps(builder.settings),
             exclude=await builder.files.find_excluded(),
         )
-        stored: image_pb2.Image = await self._connection.call(
-            lambda stubs: stubs.images.CommitSandbox, request, _COMMIT_TIMEOUT_S
-        )
-        return stored
+        return await commit_disk(self._connection, request)
 
     async def _start(self, stage: Stage) -> StageBuilder:
         """Return the builder of a new stage."""
@@ -459,8 +456,7 @@ class _Build:
         return (await wait_until(self._connection, found, READY, timeout_s=timeout_s)).image_digest
 
     async def _read_config(self, image: str) -> dict[str, Any]:
-        request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE if image == _SCRATCH else image)
-        response = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+        response = await get_image(self._connection, _EMPTY_IMAGE if image == _SCRATCH else image)
         return dict(json.loads(response.config_json))
 
     async def _find_source(self, name: str) -> AsyncSandbox:
@@ -475,9 +471,8 @@ class _Build:
         return self._images[name]
 
     async def _import_empty_image(self) -> None:
-        request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE)
         with suppress(NotFoundError):
-            found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+            found = await get_image(self._connection, _EMPTY_IMAGE)
             # The configuration is empty if all nodes with the image are unreachable.
             if found.config_json:
                 return

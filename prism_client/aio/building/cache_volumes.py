@@ -13,9 +13,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.volumes import list_volumes
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.volumes import AsyncVolumes, list_volumes
+from prism_client.aio.volumes import AsyncVolumes
 from prism_contract.errors import PrismError
 from prism_contract.image_names import BUILD_CACHE_VOLUME, is_cache_volume
 from prism_contract.limits import GIB

@@ -8,9 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
-from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
@@ -27,6 +25,8 @@ from prism_client.aio.composing.health import (
 from prism_client.aio.composing.restarts import with_restarts
 from prism_client.aio.connection import Connection, cancel_and_wait, complete
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations.nodes import get_node
+from prism_client.aio.operations.volumes import get_volume
 from prism_client.aio.options import (
     SandboxOptions,
     make_request,
@@ -209,9 +209,7 @@ class _Start:
                     self._node_id = self._node_id or await self._node_of_volume(name)
 
     async def _node_of_volume(self, name: str) -> str:
-        request = volume_pb2.GetVolumeRequest(name=name)
-        volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
-        return str(volume.node_id)
+        return (await get_volume(self._connection, name)).node_id
 
     async def build(self, service: Service) -> None:
         """Build the image of a service, if it has a `build` section."""
@@ -287,8 +285,7 @@ class _Start:
             await sandbox.restart()
 
     async def _check_architecture(self, service: Service, node_id: str) -> None:
-        request = node_pb2.GetNodeRequest(node=node_id)
-        node = await self._connection.call(lambda stubs: stubs.nodes.GetNode, request)
+        node = await get_node(self._connection, node_id)
         if node.architecture != service.architecture:
             raise ComposeError(
                 f"services.{service.name}.platform: {service.architecture} is not supported: the "

@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.operations.timeouts import COPY_TIMEOUT_S, copy_timeout_s
 from prism_client.aio.options import (
     SandboxOptions,
     check_list,
@@ -29,8 +30,8 @@ from prism_contract.threads import run_in_thread, start_in_thread
 _FINAL_REASONS: Final = frozenset({"REGISTRY_UNREACHABLE", "REGISTRY_BUSY"})
 #: Limit for calls that transfer a whole image.
 _TRANSFER_TIMEOUT_S: Final = 6 * 3600.0
-#: Timeout for calls that copy a disk. Without reflinks, a node copies all data of the sandbox.
-COPY_TIMEOUT_S: Final = 600.0
+#: Timeout for the removal of an image, which can have many files.
+_REMOVE_TIMEOUT_S: Final = 120.0
 
 
 async def list_images(
@@ -53,6 +54,23 @@ def _failures_of(
 ) -> list[pb.NodeFailure]:
     """Return one failure for each node that has missed a page. Each page asks the nodes again."""
     return list({each.node_id: each for page in pages for each in page.failures}.values())
+
+
+async def get_image(connection: Connection, image: str) -> pb.Image:
+    """Return an image. Its configuration is empty if no node with the image answers."""
+    request = pb.GetImageRequest(image=image)
+    return await connection.call(lambda stubs: stubs.images.GetImage, request)
+
+
+async def delete_image(
+    connection: Connection, image: str, node: str = "", *, shared: bool = False
+) -> tuple[bool, Sequence[pb.NodeFailure]]:
+    """Remove a reference or a digest. Return whether it was removed, and the nodes that failed."""
+    request = pb.DeleteImageRequest(image=image, node=node, shared=shared)
+    timeout_s = max(connection.timeout_s, _REMOVE_TIMEOUT_S)
+    answer = await connection.call(lambda stubs: stubs.images.DeleteImage, request, timeout_s)
+    # No node is named for an image that only the object store had.
+    return bool(answer.node_names or not answer.failures), answer.failures
 
 
 async def pull_image(
@@ -190,6 +208,13 @@ async def commit_sandbox(
     return committed
 
 
+async def commit_disk(connection: Connection, request: pb.CommitSandboxRequest) -> pb.Image:
+    """Make an image of the disk of a sandbox, with the request's settings and excluded paths."""
+    return await connection.call(
+        lambda stubs: stubs.images.CommitSandbox, request, _TRANSFER_TIMEOUT_S
+    )
+
+
 async def export_image(connection: Connection, image: str, node: str = "") -> AsyncIterator[bytes]:
     """Yield an image as an archive for `docker load`, in parts of up to 1 MiB.
 
@@ -223,10 +248,7 @@ async def push_image(
         UnreachableError: No control node accepts a connection.
     """
     request = pb.PushImageRequest(image=image, target=target, node=node)
-    pushed: pb.PushImageResponse = await connection.call(
-        lambda stubs: stubs.images.PushImage, request, _TRANSFER_TIMEOUT_S
-    )
-    return pushed
+    return await connection.call(lambda stubs: stubs.images.PushImage, request, _TRANSFER_TIMEOUT_S)
 
 
 async def create_snapshot(
@@ -280,6 +302,14 @@ async def restore_sandbox(
     return restored
 
 
+async def save_snapshot(
+    connection: Connection, request: snapshot_pb2.CreateSnapshotRequest
+) -> snapshot_pb2.Snapshot:
+    """Save the disk of a sandbox as a snapshot of the request's kind."""
+    timeout_s = copy_timeout_s(connection)
+    return await connection.call(lambda stubs: stubs.snapshots.CreateSnapshot, request, timeout_s)
+
+
 async def list_snapshots(
     connection: Connection,
     timeout_s: float | None = None,
@@ -298,20 +328,14 @@ async def get_snapshot(
 ) -> snapshot_pb2.Snapshot:
     """Return a snapshot with its nodes. Other regions are searched too, unless `here_only`."""
     request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name), here_only=here_only)
-    snapshot: snapshot_pb2.Snapshot = await connection.call(
-        lambda stubs: stubs.snapshots.GetSnapshot, request, timeout_s
-    )
-    return snapshot
+    return await connection.call(lambda stubs: stubs.snapshots.GetSnapshot, request, timeout_s)
 
 
 async def delete_snapshot(connection: Connection, name: str) -> snapshot_pb2.DeleteSnapshotResponse:
     """Remove a snapshot from all nodes."""
     request = snapshot_pb2.DeleteSnapshotRequest(name=check_text("name", name))
-    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
-    response: snapshot_pb2.DeleteSnapshotResponse = await connection.call(
-        lambda stubs: stubs.snapshots.DeleteSnapshot, request, timeout_s
-    )
-    return response
+    timeout_s = copy_timeout_s(connection)
+    return await connection.call(lambda stubs: stubs.snapshots.DeleteSnapshot, request, timeout_s)
 
 
 def apply_snapshot(

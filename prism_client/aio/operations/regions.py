@@ -9,10 +9,11 @@ from contextlib import aclosing, suppress
 from datetime import timezone
 from typing import Any, Final, Generic, TypeVar, cast
 
-from prism.region.v1.region_pb2 import ListRegionsRequest, Region
+from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, cancel_and_wait
+from prism_client.aio.operations.cluster import list_joined_regions
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
 from prism_contract.regions import HERE
@@ -32,10 +33,7 @@ _QUEUE_MAX: Final = 100
 
 async def list_regions(connection: Connection) -> list[Region]:
     """Return the regions, as the local cluster sees them."""
-    answer = await _local_connection(connection).call(
-        lambda stubs: stubs.regions.ListRegions, ListRegionsRequest()
-    )
-    return list(answer.regions) or [Region(is_here=True)]
+    return await list_joined_regions(_local_connection(connection)) or [Region(is_here=True)]
 
 
 def _local_connection(connection: Connection) -> Connection:

@@ -22,8 +22,9 @@ from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
+from prism_client.aio.operations.snapshot_files import list_changes
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
+from prism_client.aio.snapshot_files import LETTERS, read_patch
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
 

@@ -13,7 +13,7 @@ from prism.image.v1 import image_pb2
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.models import to_datetime
-from prism_client.aio.operations.images import commit_sandbox, list_images
+from prism_client.aio.operations.images import commit_sandbox, get_image, list_images
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, NotFoundError
@@ -100,10 +100,9 @@ class Catalog:
 
     async def _read(self, connection: Connection, image: image_pb2.Image) -> Details | None:
         if image.digest not in self._cache:
-            request = image_pb2.GetImageRequest(image=image.digest)
             try:
                 async with self._requests:
-                    found = await connection.call(lambda stubs: stubs.images.GetImage, request)
+                    found = await get_image(connection, image.digest)
             except NotFoundError:  # removed meanwhile
                 return None
             if not found.config_json:

@@ -13,7 +13,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import start_sandbox
-from prism_client.aio.operations.images import COPY_TIMEOUT_S
+from prism_client.aio.operations.images import save_snapshot
 from prism_client.aio.options import to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
@@ -82,4 +82,4 @@ async def _save(connection: Connection, sandbox_id: str, name: str) -> None:
         ttl=to_duration(_SNAPSHOT_TTL_S),
         kind=snapshot_pb2.SNAPSHOT_KIND_TEMPLATE,
     )
-    await connection.call(lambda stubs: stubs.snapshots.CreateSnapshot, request, COPY_TIMEOUT_S)
+    await save_snapshot(connection, request)

@@ -6,11 +6,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
-from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox
+from prism_client.aio.operations.images import get_image
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
@@ -165,9 +165,8 @@ async def find_template_settings(connection: Connection, image: str) -> Template
     """
     if image == HOST_IMAGE:
         return None
-    request = image_pb2.GetImageRequest(image=image)
     try:
-        found = await connection.call(lambda stubs: stubs.images.GetImage, request)
+        found = await get_image(connection, image)
     except (NotFoundError, InvalidArgumentError):
         return None
     if not found.config_json and found.redundancy.in_object_store:
@@ -175,7 +174,7 @@ async def find_template_settings(connection: Connection, image: str) -> Template
         # a pending sandbox.
         options: SandboxOptions = {"ttl": _SCALE_UP_TTL_S, "history": 0}
         async with AsyncSandbox(*await create_sandbox(connection, image, options)):
-            found = await connection.call(lambda stubs: stubs.images.GetImage, request)
+            found = await get_image(connection, image)
     if not found.config_json:
         raise image_unavailable_error(image)
     return TemplateSettings(read_image(found.config_json), image, found.digest)

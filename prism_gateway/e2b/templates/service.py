@@ -12,8 +12,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations.images import delete_snapshot
+from prism_client.aio.operations.images import delete_image, delete_snapshot, get_image
 from prism_client.aio.options import SandboxOptions
+from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_MAX, MIB
@@ -352,14 +353,13 @@ def _new_image(template: str, tag: str) -> str:
 
 
 async def _remove_image(connection: Connection, image: str) -> None:
-    removal = image_pb2.DeleteImageRequest(image=image)
-    await connection.call(lambda stubs: stubs.images.DeleteImage, removal)
+    is_removed, failures = await delete_image(connection, image)
+    if not is_removed:
+        raise error_of(failures[0])
 
 
 async def _get_image(connection: Connection, name: str) -> image_pb2.Image:
     try:
-        request = image_pb2.GetImageRequest(image=to_image(name))
-        found: image_pb2.Image = await connection.call(lambda stubs: stubs.images.GetImage, request)
+        return await get_image(connection, to_image(name))
     except (NotFoundError, InvalidArgumentError):
         raise NotFoundError(f"template {shorten(name)} was not found") from None
-    return found

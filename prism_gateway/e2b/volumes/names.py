@@ -3,6 +3,7 @@
 from prism.volume.v1 import volume_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.volumes import get_volume
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.names import shorten, validate_name
 
@@ -31,9 +32,7 @@ async def find_volume(connection: Connection, volume_id: str) -> pb.Volume:
     Raises:
         NotFoundError: There is no such volume.
     """
-    request = pb.GetVolumeRequest(name=volume_id.rpartition(".")[2])
     try:
-        found: pb.Volume = await connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+        return await get_volume(connection, volume_id.rpartition(".")[2])
     except (NotFoundError, InvalidArgumentError):
         raise NotFoundError(f"volume {shorten(volume_id)} was not found") from None
-    return found

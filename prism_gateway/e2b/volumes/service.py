@@ -10,10 +10,10 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.volumes import list_volumes
+from prism_client.aio.operations.access import get_caller
+from prism_client.aio.operations.volumes import create_volume, delete_volume, list_volumes
 from prism_contract.errors import NotFoundError
 from prism_contract.names import shorten
-from prism_gateway.cluster import get_caller
 from prism_gateway.e2b.fields import get_text, read_fields, route
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
@@ -45,8 +45,7 @@ class Volumes:
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
         fields = await read_fields(request, connection)
-        create_request = pb.CreateVolumeRequest(name=get_text(fields, "name"))
-        volume = await connection.call(lambda stubs: stubs.volumes.CreateVolume, create_request)
+        volume = await create_volume(connection, get_text(fields, "name"))
         return JSONResponse(await self._describe(connection, volume), 201)
 
     async def _list(self, request: Request) -> Response:
@@ -66,8 +65,7 @@ class Volumes:
         connection = self._connect(request)
         volume = await _find_own(connection, request.path_params["id"])
         await host.close(connection, volume)
-        removal = pb.DeleteVolumeRequest(name=volume.name)
-        await connection.call(lambda stubs: stubs.volumes.DeleteVolume, removal)
+        await delete_volume(connection, volume.name)
         return Response(status_code=204)
 
     async def _describe(self, connection: Connection, volume: pb.Volume) -> dict[str, Any]:

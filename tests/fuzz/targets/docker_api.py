@@ -31,6 +31,8 @@ _ITERATIONS = 50
 class _Cluster:
     """Stands for the connection to a cluster."""
 
+    timeout_s = 30.0
+
     async def call(self, _method: Any, request: Any, *_: Any, **__: Any) -> Any:
         if isinstance(request, image_pb2.GetImageRequest):
             return image_pb2.Image(config_json='{"config": {"Cmd": ["sh"]}}')

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.image.v1 import image_pb2
 
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_gateway.e2b.templates import catalog, records, service
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.responses import RefusedError
@@ -87,6 +87,20 @@ async def test_deleting_a_template_keeps_a_snapshot_with_a_similar_name(
     monkeypatch.setattr(service, "has_snapshot", AsyncMock(return_value=True))
     monkeypatch.setattr(service, "delete_snapshot", delete_snapshot)
     monkeypatch.setattr(catalog.Catalog, "find", AsyncMock(return_value=[tag] if is_built else []))
-    routes: Any = service.Templates(lambda _: AsyncMock(), Mock(), Mock(), Mock()).routes()
+    connection = AsyncMock(timeout_s=30)
+    routes: Any = service.Templates(lambda _: connection, Mock(), Mock(), Mock()).routes()
     await dict(routes)["DELETE /templates/{name:path}"](Mock(path_params={"name": "my_app"}))
     assert delete_snapshot.called != is_built
+
+
+async def test_a_tag_that_no_node_has_removed_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    fields = {"name": "app", "tags": ["old"]}
+    monkeypatch.setattr(service, "route", lambda *pair: pair)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "read_fields", AsyncMock(return_value=fields))
+    kept = image_pb2.NodeFailure(code=14, reason="NODE_UNREACHABLE", message="it is silent")
+    answers = [image_pb2.Image(), image_pb2.DeleteImageResponse(failures=[kept])]
+    connection = Mock(timeout_s=30, call=AsyncMock(side_effect=answers))
+    routes: Any = service.Templates(lambda _: connection, Mock(), Mock(), Mock()).routes()
+    with pytest.raises(PrismError, match="it is silent"):
+        await dict(routes)["DELETE /templates/tags"](Mock())
