@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import grpc
@@ -45,6 +45,8 @@ from prism_contract.reasons import has_trait
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.repeats import may_repeat, reply_if_removed, with_request_id
 from prism_contract.rpc.status import RemoteError
+
+Response = TypeVar("Response")
 
 #: The user is not notified if a stream reconnects within this time.
 _NOTICE_AFTER_S: Final = 3.0
@@ -143,10 +145,10 @@ class Connection(Router, RecoveryTracker):
 
     async def call(
         self,
-        method: Callable[[Stubs], Callable[..., Any]],
+        method: "Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[Any, Response]]",
         request: Any,
         timeout_s: float | None = None,
-    ) -> Any:
+    ) -> Response:
         """Make a call, and retry it while it fails with temporary errors.
 
         The request gets an id if it has none. After an attempt with an unknown outcome, the retry
@@ -190,7 +192,10 @@ class Connection(Router, RecoveryTracker):
                 raise unreachable from unknown_outcome
             try:
                 start = method(link.stubs)
-                return await attempts.start(link, start, request, timeout=deadline.left_s)
+                response: Response = await attempts.start(
+                    link, start, request, timeout=deadline.left_s
+                )
+                return response
             except grpc.RpcError as rpc_error:
                 error = await self.find_cause(rpc_error, link, deadline)
             finally:
@@ -230,7 +235,7 @@ class Connection(Router, RecoveryTracker):
 
     async def pages(
         self,
-        method: Callable[[Stubs], Callable[..., Any]],
+        method: Callable[[Stubs], Any],
         request: Any,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:

@@ -9,7 +9,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.images import new_request
+from prism_client.aio.operations.images import new_request
 from prism_client.aio.options import START_TIMEOUT_S, SandboxOptions, start_timeout_s
 from prism_client.aio.watching import (
     READY,

@@ -11,9 +11,7 @@ from typing_extensions import Unpack
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.operations.commands import OnDisconnect
-from prism_client.aio.options import (
-    SandboxOptions,
-)
+from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import Result, Usage
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.hints import HintsMixin

@@ -9,9 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
-from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
@@ -29,6 +27,8 @@ from prism_client.aio.composing.health import (
 from prism_client.aio.composing.restarts import with_restarts
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations.nodes import get_node
+from prism_client.aio.operations.volumes import get_volume
 from prism_client.aio.options import (
     SandboxOptions,
     make_request,
@@ -219,12 +219,10 @@ class _Start:
 
     async def _node_of_volume(self, name: str) -> str | None:
         """Return the id of a volume's node: empty if it has none, None if there is no volume."""
-        request = volume_pb2.GetVolumeRequest(name=name)
         try:
-            volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+            return (await get_volume(self._connection, name)).node_id
         except NotFoundError:
             return None
-        return str(volume.node_id)
 
     async def build(self, service: Service) -> None:
         """Build the image of a service, if it has a `build` section."""
@@ -291,9 +289,7 @@ class _Start:
             await sandbox.restart()
 
     async def _check_architecture(self, service: Service, node_id: str) -> None:
-        request = node_pb2.GetNodeRequest(node=node_id)
-        connection = self._connections[service.name]
-        node = await connection.call(lambda stubs: stubs.nodes.GetNode, request)
+        node = await get_node(self._connections[service.name], node_id)
         if node.architecture != service.architecture:
             raise ComposeError(
                 f"services.{service.name}.platform: {service.architecture} is not supported: the "
