@@ -1,6 +1,6 @@
 """RPC helpers for CLI commands, with error reports per object or node."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack
 
 from grpc.aio import UnaryUnaryMultiCallable
@@ -11,8 +11,10 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.failures import error_of
 from prism_client.sync.client import Arguments, Client, Operation, Request, Response
+from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
 
 
@@ -36,6 +38,14 @@ def run_once(
     """Connect to the cluster for a single operation."""
     with Client(settings.client_config()) as client:
         return client.run(operation, *arguments, **named)
+
+
+def run_on_sandbox(
+    settings: Settings, name: str, operation: Callable[[SandboxRef], Awaitable[Response]]
+) -> Response:
+    """Connect to the cluster for a single operation on the sandbox with this name or id."""
+    with Client(settings.client_config()) as client:
+        return run(operation(client.sandbox(name)))
 
 
 def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:

@@ -42,3 +42,9 @@ class IncompleteListError(ClientError):
     def __init__(self, message: str, result: Any, *, is_limited: bool = False) -> None:
         super().__init__(message, reason="SEARCH_LIMITED" if is_limited else "")
         self.result = result
+
+
+def check_size(subject: str, size: int, limit: int | None, reason: str = "FILE_TOO_LARGE") -> None:
+    """Raise `ClientError` if data from a sandbox exceeds the limit of its caller."""
+    if limit is not None and size > limit:
+        raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)

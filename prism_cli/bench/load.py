@@ -15,6 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.target import Target
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.options import make_request
 from prism_contract.errors import PrismError
 
@@ -63,9 +64,7 @@ class Load:
     async def _create(self, request: pb.CreateSandboxRequest, due: float) -> None:
         """Create a sandbox. The latency is measured from the scheduled time `due`."""
         try:
-            sandbox = await self._target.client.connection.call(
-                lambda stubs: stubs.sandboxes.CreateSandbox, request
-            )
+            sandbox = await sandboxes.create(self._target.client.connection, request)
         except PrismError as error:
             self.errors[error.reason] += 1
             return

@@ -18,10 +18,12 @@ from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_cli.node.commands import list_nodes
 from prism_cli.terminal.errors import CliError
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.commands import describe, open_stream
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.sync.event_loop import run
-from prism_contract.repeats import with_request_id
 
 #: How many commands each part of the workload `commands` runs, unless the user sets a limit.
 _COMMANDS: Final = 500
@@ -97,13 +99,13 @@ def _call_api(target: Target, runtime: str) -> None:
     async def call() -> None:
         connection = target.client.connection
         request = make_request("host", target.usual_options(runtime))
-        sandbox = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
-        argv = ["/bin/sh", "-c", "true"]  # as the SDK does
-        start = pb.ExecStart(sandbox=sandbox.id, argv=argv, wait_ready=True)
-        requests = [with_request_id(pb.ExecRequest(start=start))]
-        async for response in connection.stream(lambda stubs: stubs.sandboxes.Exec, requests):
-            if response.HasField("exit") and response.exit.exit_code:
-                raise CliError(f"a command failed in {sandbox.id}")
+        sandbox = await sandboxes.create(connection, request)
+        stream = await open_stream(
+            SandboxRef(connection, sandbox.id), describe("true"), only_receives=True
+        )
+        ended = await stream.receive()
+        if not isinstance(ended, pb.ExecExit) or ended.exit_code:
+            raise CliError(f"a command failed in {sandbox.id}")
 
     run(call())
 

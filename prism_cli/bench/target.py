@@ -116,10 +116,7 @@ class Target:
         Raises:
             CliError: Some sandboxes could not be deleted.
         """
-        requests = [
-            pb.DeleteSandboxRequest(sandbox=each, force=True, wait=True) for each in self.list_ids()
-        ]
-        batch = delete_sandboxes(self.client.connection, requests)
+        batch = delete_sandboxes(self.client.connection, self.list_ids(), wait=True)
         run(batch.send())
         for error in batch.failed.values():
             # NOT_FOUND means that an earlier delete by the workload has just completed.

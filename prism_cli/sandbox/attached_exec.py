@@ -6,23 +6,23 @@ import shlex
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.refusals import allow_command, missing_options
 from prism_cli.signals import ENDING_SIGNALS, QUIT_SIGNAL, SIGPIPE
 from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
 from prism_cli.terminal.local import DetachKeys, LocalTerminal, ScreenModes, misses_input
 from prism_cli.terminal.output import write_all
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.results import Usage, exit_code_of
 from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.spec_texts import misses_network
-from prism_client.sync.client import Client
 from prism_client.sync.event_loop import current
 from prism_contract.errors import PrismError
 from prism_contract.limits import DISCONNECT_GRACE_S
@@ -58,9 +58,8 @@ class AttachedExec:
     """A command in a sandbox that behaves like a child of this process.
 
     Args:
-        client: The connection to the cluster.
-        sandbox: Id or exact name.
-        start: The command to start, or None to attach to `exec_id`.
+        sandbox: The sandbox.
+        start: The command from `commands.describe`, or None to attach to `exec_id`.
         exec_id: The exec to attach to.
         stdin: Whether to send standard input.
         forward_signals: Whether signals go to the command. If not, they end this process only, and
@@ -74,8 +73,7 @@ class AttachedExec:
 
     def __init__(
         self,
-        client: Client,
-        sandbox: str,
+        sandbox: SandboxRef,
         start: pb.ExecStart | None,
         *,
         exec_id: str = "",
@@ -84,7 +82,6 @@ class AttachedExec:
         terminal: LocalTerminal | None = None,
         can_detach: bool = True,
     ) -> None:
-        self._client = client
         self._sandbox = sandbox
         self.has_stdin = stdin
         self._is_killed_without_client = (
@@ -101,9 +98,12 @@ class AttachedExec:
         self._size: tuple[int, int] | None = None
         if start is not None and start.HasField("terminal"):
             self._size = (start.terminal.rows, start.terminal.columns)
+        if start is not None:
+            start.sandbox = sandbox.id
+        # The signal handlers need the stream while it opens, so `commands.open_stream` is too late.
         self._stream = ExecStream(
-            client.connection,
-            sandbox,
+            sandbox.connection,
+            sandbox.id,
             start,
             exec_id=exec_id,
             may_lose_input=os.isatty(0),
@@ -147,13 +147,19 @@ class AttachedExec:
         Args:
             is_removed: Whether the sandbox ends with the command. Then only options can help.
         """
-        request = pb.GetSandboxRequest(sandbox=self._sandbox)
+        # Imported here, because most commands need no hint.
+        from prism_cli.sandbox.refusals import allow_command, missing_options
+        from prism_client.aio.operations import sandboxes
+
         try:
-            spec = self._client.call(lambda stubs: stubs.sandboxes.GetSandbox, request).spec
+            spec = self._loop.run(sandboxes.get(self._sandbox)).spec
             network = spec.network
             has_rules = network.mode == pb.NETWORK_MODE_EGRESS
             has_log = has_rules or network.HasField("private") or bool(spec.model)
-            options = missing_options(self._refused(), network) if has_log else []
+            options = []
+            if has_log:
+                log = self._loop.run(sandboxes.list_connections(self._sandbox, only_refused=True))
+                options = missing_options(self._since_start(log.connections), network)
         except PrismError:
             return ""
         text = "connections were refused; to allow them"
@@ -164,22 +170,19 @@ class AttachedExec:
             options = [["--allow-dns", f"{each}:443"] for each in _PYPI]
         if is_removed:
             return f"{text}, add {' '.join(map(shlex.join, options))}"
-        sandbox = _with_region(self._client, self._sandbox)
+        sandbox = with_region(self._sandbox)
         return f"{text}: {allow_command(sandbox, options)}"
 
-    def _refused(self) -> list[pb.Connection]:
+    def _since_start(self, refused: Sequence[pb.Connection]) -> list[pb.Connection]:
         """Return the connections that were refused since the command has started."""
-        log = pb.ListConnectionsRequest(sandbox=self._sandbox, only_refused=True)
-        exec_ = pb.GetExecRequest(sandbox=self._sandbox, exec_id=self._stream.exec_id)
-        refused = self._client.call(lambda stubs: stubs.sandboxes.ListConnections, log).connections
         if not refused:
             return []
-        start = self._client.call(lambda stubs: stubs.sandboxes.GetExec, exec_).start_time
+        start = self._loop.run(commands.get(self._sandbox, self._stream.exec_id)).start_time
         return [each for each in refused if each.last_time.ToNanoseconds() >= start.ToNanoseconds()]
 
     def _attach_command(self) -> str:
         flags = "-it " if self._raw_terminal is not None else ""
-        sandbox = _with_region(self._client, self._sandbox)
+        sandbox = with_region(self._sandbox)
         return f"prismctl sandbox attach {flags}{sandbox} {self._stream.exec_id}"
 
     def _follow(self) -> pb.ExecExit:
@@ -211,12 +214,12 @@ class AttachedExec:
 
     def _send_sigpipe(self) -> None:
         """End a command whose output nobody reads, as a local pipe would."""
-        request = pb.KillExecRequest(
-            sandbox=self._sandbox, exec_id=self._stream.exec_id, signal=SIGPIPE
-        )
+        exec_id = self._stream.exec_id
         # If the call fails, the command blocks until the sandbox ends.
         with suppress(PrismError):
-            self._client.call(lambda stubs: stubs.sandboxes.KillExec, request, _SIGPIPE_TIMEOUT_S)
+            self._loop.run(
+                commands.kill(self._sandbox, exec_id, SIGPIPE, timeout_s=_SIGPIPE_TIMEOUT_S)
+            )
 
     # ── Standard streams ─────────────────────────────────────────────────────────────────────────
 
@@ -330,18 +333,19 @@ class AttachedExec:
         raise error
 
 
-def _with_region(client: Client, sandbox: str) -> str:
-    return client.connection.name_of(pb.Sandbox(name=sandbox))
+def with_region(sandbox: SandboxRef) -> str:
+    """Return the name of a sandbox for a command that a message suggests."""
+    return sandbox.connection.name_of(pb.Sandbox(name=sandbox.id))
 
 
-def explain_output_only(client: Client, sandbox: str, info: pb.ExecInfo) -> None:
+def explain_output_only(sandbox: SandboxRef, info: pb.ExecInfo) -> None:
     """Say how to type into a command that is running. Without input, a shell seems to hang."""
     exec_id = info.exec_id
     if info.running:
         text = f"exec {exec_id} is running; this shows its output, and Ctrl-C leaves it running"
         if info.has_terminal:
-            sandbox = _with_region(client, sandbox)
-            text += f"; to type into it: prismctl sandbox attach -it {sandbox} {exec_id}"
+            name = with_region(sandbox)
+            text += f"; to type into it: prismctl sandbox attach -it {name} {exec_id}"
         print_message(text)
 
 

@@ -1,11 +1,12 @@
 """`prismctl sandbox connections`."""
 
+from functools import partial
 from typing import Annotated, Final
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.calls import call
+from prism_cli.calls import run_on_sandbox
 from prism_cli.command import command
 from prism_cli.sandbox.options import Name
 from prism_cli.sandbox.refusals import allow_command, missing_options
@@ -13,8 +14,10 @@ from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, as_data, format_age, write_data, write_list
 from prism_cli.terminal.quantities import format_bytes
+from prism_client.aio.operations import sandboxes
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
 
 #: Characters of a destination in the table. A longer one loses its start, so that the other columns
 #: stay visible.
@@ -41,8 +44,9 @@ def connections(
     Each line sums up all connections to one destination. It shows the rule that allowed them, or
     the option that would allow them. This also works while the sandbox is stopped.
     """
-    request = pb.ListConnectionsRequest(sandbox=name, only_refused=only_refused)
-    log = call(settings, lambda stubs: stubs.sandboxes.ListConnections, request)
+    log = run_on_sandbox(
+        settings, name, partial(sandboxes.list_connections, only_refused=only_refused)
+    )
     if settings.format in (Format.JSON, Format.YAML):
         write_data(settings.format, as_data(log))
         return
@@ -73,9 +77,8 @@ def connections(
         parts += [f"{dropped.refused_count} refused connections"] if dropped.refused_count else []
         print_message(f"the log had no room for {' and '.join(parts)}")
     if settings.format is Format.TABLE and any(each.allow_option for each in log.connections):
-        get = pb.GetSandboxRequest(sandbox=name)
         with Client(settings.client_config()) as client:
-            sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, get)
+            sandbox = run(sandboxes.get(client.sandbox(name)))
             full_name = client.connection.name_of(sandbox)
         if options := missing_options(log.connections, sandbox.spec.network):
             print_message(f"to allow what was refused: {allow_command(full_name, options)}")

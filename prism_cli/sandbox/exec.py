@@ -3,19 +3,24 @@
 import os
 import shlex
 from collections.abc import Callable
-from typing import Annotated, Literal
+from functools import partial
+from typing import Annotated, Literal, Unpack
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_on_sandbox
 from prism_cli.command import CommandLine, command
 from prism_cli.completion import complete_exec
 from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
-from prism_cli.sandbox.attached_exec import AttachedExec, explain_output_only, run_attached
+from prism_cli.sandbox.attached_exec import (
+    AttachedExec,
+    explain_output_only,
+    run_attached,
+    with_region,
+)
 from prism_cli.sandbox.options import Name
-from prism_cli.sandbox.views import describe_status
 from prism_cli.settings import Settings
 from prism_cli.signals import SIGKILL, find_signal
 from prism_cli.systems import require_unix
@@ -28,10 +33,13 @@ from prism_cli.terminal.output import (
     write_list,
     write_unless_table,
 )
-from prism_client.aio.options import to_duration
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.options import check_text
 from prism_client.aio.results import Usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError
 from prism_contract.limits import DISCONNECT_GRACE_S
 
@@ -160,28 +168,28 @@ def exec_(
             param_hint="'--on-disconnect'",
         )
     terminal = local_terminal(tty and not detach)
+    # A session would get `?` for a byte that is not UTF-8, and a shell reads that as a pattern.
+    script = check_text("command", argv[0] if len(argv) == 1 else shlex.join(argv))
     start = make_start(
-        argv,
+        script if session else argv,
         stdin=interactive,
         tty=tty,
-        env=env,
+        variables=env,
+        session=session,
         cwd=cwd,
         user=user,
         timeout=timeout,
         cpu_time=cpu_time,
     )
-    start.sandbox = name
     start.detach = detach
-    if session:
-        start.session = session
-        start.command = argv[0] if len(argv) == 1 else shlex.join(argv)
-        del start.argv[:]
+    start.wait_ready = False  # the error says what the sandbox waits for
     if on_disconnect == "kill":
         start.on_disconnect = sandbox_pb2.ON_DISCONNECT_KILL
     with Client(settings.client_config()) as client:
-        attached = AttachedExec(client, name, start, stdin=interactive, terminal=terminal)
+        sandbox = client.sandbox(name)
+        attached = AttachedExec(sandbox, start, stdin=interactive, terminal=terminal)
         if not detach:
-            caller = f"exec {client.connection.name_of(sandbox_pb2.Sandbox(name=name))}"
+            caller = f"exec {with_region(sandbox)}"
             raise typer.Exit(run_attached(attached, argv, caller, shows_usage=usage))
         exec_id = attached.start_detached()
     write_change(settings.format, {"exec_id": exec_id}, exec_id)
@@ -200,11 +208,10 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
         )
     terminal = local_terminal(True)
     argv = bash_or_sh()
-    start = make_start(argv, stdin=True, tty=True, env=None, cwd=cwd, user=user, timeout=None)
-    start.sandbox = name
-    start.listed_argv.append("shell")
+    start = make_start(argv, stdin=True, tty=True, cwd=cwd, user=user, listed_argv=["shell"])
+    start.wait_ready = False  # as for exec
     with Client(settings.client_config()) as client:
-        attached = AttachedExec(client, name, start, stdin=True, terminal=terminal)
+        attached = AttachedExec(client.sandbox(name), start, stdin=True, terminal=terminal)
         raise typer.Exit(run_attached(attached, argv))
 
 
@@ -245,17 +252,16 @@ def attach(
     """
     terminal = local_terminal(tty)
     with Client(settings.client_config()) as client:
-        exec_id = exec_id or (_newest_terminal(client, name) if tty else "main")
+        sandbox = client.sandbox(name)
+        exec_id = exec_id or (_newest_terminal(sandbox) if tty else "main")
         if tty or not interactive:
-            request = sandbox_pb2.GetExecRequest(sandbox=name, exec_id=exec_id)
-            info = client.call(lambda stubs: stubs.sandboxes.GetExec, request)
+            info = run(commands.get(sandbox, exec_id))
             if not interactive:
-                explain_output_only(client, name, info)
+                explain_output_only(sandbox, info)
             if not info.has_terminal:
                 terminal = None
         attached = AttachedExec(
-            client,
-            name,
+            sandbox,
             None,
             exec_id=exec_id,
             stdin=interactive,
@@ -265,16 +271,15 @@ def attach(
         raise typer.Exit(run_attached(attached, []))
 
 
-def _newest_terminal(client: Client, name: str) -> str:
+def _newest_terminal(sandbox: SandboxRef) -> str:
     """Return the id of the newest running command with a terminal, or else `main`."""
-    request = sandbox_pb2.ListExecsRequest(sandbox=name)
-    listed = client.call(lambda stubs: stubs.sandboxes.ListExecs, request).execs
+    listed = run(commands.list_all(sandbox)).execs
     for each in reversed(listed):
         if each.running and each.has_terminal:
             return str(each.exec_id)
     if any(each.exec_id == "main" for each in listed):
         return "main"
-    name = client.connection.name_of(sandbox_pb2.Sandbox(name=name))
+    name = with_region(sandbox)
     raise NotFoundError(
         f"no command with a terminal is running in {name}; "
         f"`prismctl sandbox execs {name}` lists those that have ended"
@@ -293,8 +298,10 @@ def execs(
     ] = False,
 ) -> None:
     """List the commands of a sandbox, including those that have ended."""
-    request = sandbox_pb2.ListExecsRequest(sandbox=name, with_helpers=with_all)
-    reply = call(settings, lambda stubs: stubs.sandboxes.ListExecs, request)
+    # Imported here, because `prismctl exec` does not need it.
+    from prism_cli.sandbox.views import describe_status
+
+    reply = run_on_sandbox(settings, name, partial(commands.list_all, with_helpers=with_all))
     write_list(
         settings.format,
         reply.execs,
@@ -360,11 +367,9 @@ def kill(
     Without EXEC_ID, this is the image's own command. The sandbox and its other commands keep
     running; to end them all: prismctl stop. With --signal, send another signal.
     """
-    request = sandbox_pb2.KillExecRequest(
-        sandbox=name, exec_id=exec_id, signal=signal_number or SIGKILL
-    )
-    call(settings, lambda stubs: stubs.sandboxes.KillExec, request)
-    write_unless_table(settings.format, {"exec_id": exec_id, "signal": request.signal}, exec_id)
+    number = signal_number or SIGKILL
+    run_on_sandbox(settings, name, partial(commands.kill, exec_id=exec_id, signal=number))
+    write_unless_table(settings.format, {"exec_id": exec_id, "signal": number}, exec_id)
 
 
 def local_terminal(tty: bool) -> LocalTerminal | None:
@@ -386,30 +391,19 @@ def local_terminal(tty: bool) -> LocalTerminal | None:
 
 
 def make_start(
-    argv: list[str],
+    command: str | list[str],
     *,
     stdin: bool,
     tty: bool,
-    env: list[str] | None,
-    cwd: str,
-    user: str,
-    timeout: float | None,
-    cpu_time: float | None = None,
+    variables: list[str] | None = None,
+    **given: Unpack[commands.CommandOptions],
 ) -> sandbox_pb2.ExecStart:
-    """Return the request to start a command; the caller sets the sandbox."""
-    rows, columns = LocalTerminal().size()
-    variables = quantities.parse_pairs(env, "--env", "MODE=test")
+    """Return the request to start a command. `variables` has the values of --env."""
+    env = quantities.parse_pairs(variables, "--env", "MODE=test")
     if tty:
         terminal_type = {key: os.environ.get(key, "") for key in ("TERM", "COLORTERM")}
-        variables = {key: value for key, value in terminal_type.items() if value} | variables
-    return sandbox_pb2.ExecStart(
-        argv=argv,
-        image_command=not argv,
-        env=variables,
-        cwd=cwd,
-        user=user,
-        stdin=stdin,
-        terminal=sandbox_pb2.WindowSize(rows=rows, columns=columns) if tty else None,
-        timeout=to_duration(timeout),
-        cpu_time=to_duration(cpu_time),
-    )
+        env = {key: value for key, value in terminal_type.items() if value} | env
+    given["env"] = env
+    start = commands.describe(command, terminal=LocalTerminal().size() if tty else None, **given)
+    start.stdin = stdin  # -t without -i has a terminal, but no input
+    return start

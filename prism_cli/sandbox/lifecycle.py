@@ -1,9 +1,10 @@
 """`prismctl start`, `stop`, `pause`, `resume` and `rm`: for one or several sandboxes."""
 
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, Final
+from functools import partial
+from typing import Annotated
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
@@ -22,16 +23,15 @@ from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, print_message
 from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
-from prism_client.aio.links import Stubs
-from prism_client.aio.options import to_duration
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.operations.sandboxes import Transition
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
-from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_limit_s, wait_until
+from prism_client.aio.watching import list_sandboxes
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError, PrismError
-
-_STOPPED: Final = sandbox_pb2.SANDBOX_STATE_STOPPED
 
 # ── Changes of state ─────────────────────────────────────────────────────────────────────────────
 
@@ -40,12 +40,8 @@ def change_each(
     settings: Settings,
     names: list[str],
     activity: str,
-    method: Callable[[Stubs], Any],
-    request: Any,
-    wanted: int | None = None,
-    *,
-    starting_from: Collection[int] = (),
-    extra_time_s: float = 0.0,
+    change: Callable[[SandboxRef], Awaitable[Transition | sandbox_pb2.Sandbox]],
+    wait: bool = False,
 ) -> None:
     """Change sandboxes and write the results.
 
@@ -56,13 +52,11 @@ def change_each(
         settings: The global options of prismctl.
         names: Names or ids.
         activity: Text for the progress, such as "starting".
-        method: Returns the method to call for each sandbox.
-        request: Its request, without the sandbox and the request id.
-        wanted: The state to wait for, or None to return without waiting.
-        starting_from: Terminal states that are expected at first and do not end the wait.
-        extra_time_s: Added to the limit for the wait, such as a grace period.
+        change: The operation for each sandbox.
+        wait: Whether to wait for the end of each transition.
     """
     changed: dict[str, sandbox_pb2.Sandbox] = {}
+    waiting: dict[str, Transition] = {}
     failures: list[tuple[str, PrismError]] = []
 
     @contextmanager
@@ -77,18 +71,17 @@ def change_each(
     what = names[0] if len(names) == 1 else f"{len(names)} sandboxes"
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
         for name in dict.fromkeys(names):
-            request.sandbox = name
             with collect_failure(name):
-                changed[name] = client.call(method, request)
-        if wanted is not None:
-            connection = client.connection
-            for name in list(changed):
-                sandbox = changed.pop(name)
-                on_change = show_progress(show)
-                limit_s = wait_limit_s(connection, sandbox) + extra_time_s
-                waiting = wait_until(connection, sandbox, wanted, starting_from, on_change, limit_s)
-                with collect_failure(name):
-                    changed[name] = run(waiting)
+                result = run(change(client.sandbox(name)))
+                if not isinstance(result, Transition):
+                    changed[name] = result
+                elif wait:
+                    waiting[name] = result
+                else:
+                    changed[name] = result.record
+        for name, transition in waiting.items():
+            with collect_failure(name):
+                changed[name] = run(transition.wait(show_progress(show)))
     # For a single name, the result is not a list, and the error does not repeat the name.
     if len(names) > 1:
         write_each(settings.format, changed.values(), (each.name for each in changed.values()))
@@ -100,17 +93,7 @@ def change_each(
 @command("start", examples=["prismctl start web", "prismctl start web api"])
 def start(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Start stopped sandboxes again, with the files that they had."""
-    request = sandbox_pb2.StartSandboxRequest()
-    wanted = READY if wait else None
-    change_each(
-        settings,
-        names,
-        "starting",
-        lambda stubs: stubs.sandboxes.StartSandbox,
-        request,
-        wanted,
-        starting_from=(_STOPPED,),
-    )
+    change_each(settings, names, "starting", sandboxes.start, wait)
 
 
 @command(
@@ -131,16 +114,8 @@ def stop(
     wait: Wait = True,
 ) -> None:
     """Stop sandboxes: end all their processes, and keep their files."""
-    request = sandbox_pb2.StopSandboxRequest(grace_period=to_duration(grace_period))
-    wanted = _STOPPED if wait else None
     change_each(
-        settings,
-        names,
-        "stopping",
-        lambda stubs: stubs.sandboxes.StopSandbox,
-        request,
-        wanted,
-        extra_time_s=grace_period or 0.0,
+        settings, names, "stopping", partial(sandboxes.stop, grace_period_s=grace_period), wait
     )
 
 
@@ -161,21 +136,13 @@ def pause(
     wait: Wait = True,
 ) -> None:
     """Pause sandboxes: their processes are frozen, keep their memory and use no CPU time."""
-    request = sandbox_pb2.PauseSandboxRequest(to_disk=to_disk)
-    wanted = (SAVED if to_disk else PAUSED) if wait else None
-    change_each(
-        settings, names, "pausing", lambda stubs: stubs.sandboxes.PauseSandbox, request, wanted
-    )
+    change_each(settings, names, "pausing", partial(sandboxes.pause, to_disk=to_disk), wait)
 
 
 @command("resume", examples=["prismctl sandbox resume web", "prismctl sandbox resume web api"])
 def resume(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Continue the processes of paused sandboxes."""
-    request = sandbox_pb2.ResumeSandboxRequest()
-    wanted = READY if wait else None
-    change_each(
-        settings, names, "resuming", lambda stubs: stubs.sandboxes.ResumeSandbox, request, wanted
-    )
+    change_each(settings, names, "resuming", sandboxes.resume, wait)
 
 
 # ── Removal ──────────────────────────────────────────────────────────────────────────────────────
@@ -248,15 +215,15 @@ def _find(
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.ListSandboxesRequest(label_selector=labels)
         if all_regions:
-            sandboxes, unreachable_regions = run(list_everywhere(client.connection, request))
+            found, unreachable_regions = run(list_everywhere(client.connection, request))
         else:
-            sandboxes = run(list_sandboxes(client.connection, request))[0]
+            found = run(list_sandboxes(client.connection, request))[0]
             unreachable_regions = []
     for region in unreachable_regions:
         print_message(describe_unreachable(region))
-    if not sandboxes:
+    if not found:
         print_message("no sandbox has these labels" if labels else "there are no sandboxes")
-    chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in sandboxes]
+    chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in found]
     return chosen, not unreachable_regions
 
 
@@ -286,11 +253,11 @@ def _remove(
     if len(chosen) == 1 and must_exist:
         ((name, reference),) = chosen
         with client, spinner(f"removing {name}"):
-            removed = remove_sandbox(client, reference, force=force, wait=wait)
+            removed = run(sandboxes.delete(client.sandbox(reference), force=force, wait=wait))
         write_each(settings.format, [removed], [name])
         return
-    requests = [_delete_request(reference, force=force, wait=wait) for _, reference in chosen]
-    batch = delete_sandboxes(client.connection, requests)
+    references = [reference for _, reference in chosen]
+    batch = delete_sandboxes(client.connection, references, force=force, wait=wait)
 
     def find_failures() -> list[tuple[str, PrismError]]:
         return [
@@ -309,13 +276,3 @@ def _remove(
         send_all(batch, "removing sandboxes")
     if failures := find_failures():
         raise typer.Exit(exit_status(error for _, error in failures))
-
-
-def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> sandbox_pb2.Sandbox:
-    """Remove one sandbox. With `wait`, return only after its node has removed it."""
-    request = _delete_request(name, force=force, wait=wait)
-    return client.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request)
-
-
-def _delete_request(name: str, *, force: bool, wait: bool) -> sandbox_pb2.DeleteSandboxRequest:
-    return sandbox_pb2.DeleteSandboxRequest(sandbox=name, force=force, wait=wait)

@@ -19,10 +19,12 @@ from prism_cli.terminal.hints import hint_of_state
 from prism_cli.terminal.output import write_each
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.waking import may_wake
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
 from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, PrismError
 
@@ -96,8 +98,7 @@ def forward_ports(
 
 
 def _get_ready_sandbox(client: Client, name: str) -> pb.Sandbox:
-    request = pb.GetSandboxRequest(sandbox=name)
-    sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    sandbox = run(sandboxes.get(client.sandbox(name)))
     if name not in (sandbox.name, sandbox.id):
         raise CliError(f"there is no sandbox {name!r}; did you mean {sandbox.name}?")
     if sandbox.state != pb.SANDBOX_STATE_READY and not may_wake(sandbox):

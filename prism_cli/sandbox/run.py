@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_cli.command import CommandLine, command, takes_options
 from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
 from prism_cli.sandbox.create import flags
-from prism_cli.sandbox.create.request import create_sandbox, make_request
+from prism_cli.sandbox.create.request import make_request
 from prism_cli.sandbox.exec import (
     CpuTime,
     Cwd,
@@ -22,7 +22,6 @@ from prism_cli.sandbox.exec import (
     local_terminal,
     make_start,
 )
-from prism_cli.sandbox.lifecycle import remove_sandbox
 from prism_cli.sandbox.options import Snapshot
 from prism_cli.sandbox.results import show_progress
 from prism_cli.settings import Settings
@@ -31,6 +30,7 @@ from prism_cli.terminal.local import LocalTerminal
 from prism_cli.terminal.output import (
     spinner,
 )
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.watching import READY, starts_now, wait_until
 from prism_client.failures import had_no_effect, may_have_had_effect
 from prism_client.sync.client import Client
@@ -94,12 +94,12 @@ def run(
         argv,
         stdin=interactive,
         tty=tty,
-        env=None,
         cwd=cwd,
         user=user,
         timeout=timeout,
         cpu_time=cpu_time,
     )
+    start.image_command = not argv
     # As for exec, --env overrides the variables of the local terminal, such as TERM.
     start.env.update({key: value for key, value in request.spec.env.items() if key in start.env})
     if snapshot is not None:
@@ -122,7 +122,7 @@ def _run_in_new(
     request = with_request_id(request)  # `remove_at_end` may send it again
     with Client(settings.client_config()) as client, remove_at_end(client, request) as created:
         with spinner("creating a sandbox") as show:
-            sandbox = create_sandbox(client, request)
+            sandbox = client.run(sandboxes.create, request)
             created.CopyFrom(sandbox)
             # The sandbox may wait for capacity or for its image. The exec would also wait, but only
             # this wait can show the reason.
@@ -135,10 +135,12 @@ def _run_in_new(
                     is_enough=starts_now,
                 )
             )
-        start.sandbox = sandbox.id
-        start.wait_ready = True
         attached = AttachedExec(
-            client, sandbox.id, start, stdin=start.stdin, terminal=terminal, can_detach=False
+            client.sandbox(sandbox.id),
+            start,
+            stdin=start.stdin,
+            terminal=terminal,
+            can_detach=False,
         )
         return run_attached(attached, list(start.argv), "run", shows_usage=shows_usage)
 
@@ -174,11 +176,11 @@ def remove_at_end(
     finally:
         try:
             if is_outcome_unknown and not sandbox.id:
-                sandbox = create_sandbox(client, request)
+                sandbox = client.run(sandboxes.create, request)
             if sandbox.id:
                 # The node removes the sandbox in any case. Waiting for it would add 60 ms.
                 with suppress(NotFoundError):
-                    remove_sandbox(client, sandbox.id, force=True, wait=False)
+                    run_async(sandboxes.delete(client.sandbox(sandbox.id), force=True, wait=False))
         except (PrismError, KeyboardInterrupt, SignalExitError) as error:
             why = error.message if isinstance(error, PrismError) else "interrupted"
             if sandbox.id:

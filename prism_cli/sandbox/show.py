@@ -1,17 +1,18 @@
 """`prismctl ls` and `info`."""
 
+from functools import partial
 from typing import Annotated, Final, Literal
 
 import typer
 from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import run_on_sandbox
 from prism_cli.command import command
 from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
 from prism_cli.sandbox.protection import describe_protection
-from prism_cli.sandbox.views import consistency, info_rows
+from prism_cli.sandbox.views import info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.output import (
@@ -24,6 +25,7 @@ from prism_cli.terminal.output import (
 )
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
 from prism_contract.errors import DeadlineError, PrismError
 
 STATES: Final = [
@@ -116,11 +118,11 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
     shows how many steps would be lost with the node, and why. NAME can be a name, an id, or a
     unique prefix of either.
     """
+    # Imported here, because `prismctl ls` does not need it.
+    from prism_client.aio.operations import sandboxes
+
     with Client(settings.client_config()) as client:
-        request = sandbox_pb2.GetSandboxRequest(
-            sandbox=name, with_usage=True, consistency=consistency(stale)
-        )
-        sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        sandbox = run(sandboxes.get(client.sandbox(name), with_usage=True, stale=stale))
         main = _find_main(client, sandbox) if settings.format is Format.TABLE else None
         history = None if settings.format is Format.NAME else _find_history(client, sandbox)
     lines = info_rows(sandbox, main, describe_protection(history) if history else "")
@@ -137,8 +139,10 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
 )
 def explain(settings: Settings, name: Name) -> None:
     """Say why a sandbox has ended, what it waits for and how long, or why it is on its node."""
-    request = sandbox_pb2.GetSandboxRequest(sandbox=name, with_explanation=True)
-    sandbox = call(settings, lambda stubs: stubs.sandboxes.GetSandbox, request)
+    # Imported here, because `prismctl ls` does not need it.
+    from prism_client.aio.operations import sandboxes
+
+    sandbox = run_on_sandbox(settings, name, partial(sandboxes.get, with_explanation=True))
     if settings.format is not Format.TABLE:
         write_one(settings.format, sandbox, sandbox.name, [])
         return
@@ -156,9 +160,11 @@ def _find_main(client: Client, sandbox: sandbox_pb2.Sandbox) -> sandbox_pb2.Exec
     """Return the exec of the image's own command; None if there is none, or it is not known."""
     if not sandbox.spec.HasField("start_command"):
         return None
-    request = sandbox_pb2.GetExecRequest(sandbox=sandbox.id, exec_id="main")
+    # Imported here, because `prismctl ls` does not need it.
+    from prism_client.aio.operations import commands
+
     try:
-        return client.call(lambda stubs: stubs.sandboxes.GetExec, request, _NODE_TIMEOUT_S)
+        return run(commands.get(client.sandbox(sandbox.id), "main", _NODE_TIMEOUT_S))
     except PrismError:
         return None
 

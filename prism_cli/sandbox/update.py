@@ -1,5 +1,6 @@
 """`prismctl sandbox update` and `allow`."""
 
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -12,6 +13,7 @@ from prism_cli.sandbox.lifecycle import change_each
 from prism_cli.sandbox.options import Allow, AllowDns, Name, Names, make_network
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_client.aio.operations import sandboxes
 from prism_client.spec_texts import parse_rules
 from prism_contract.errors import InvalidArgumentError
 
@@ -123,7 +125,7 @@ def update(
     request = sandbox_pb2.UpdateSandboxRequest(limits=limits, labels=labels, network=network)
     if ttl is not None:
         request.ttl.FromNanoseconds(round(ttl * 1e9))
-    change_each(settings, names, "updating", lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+    change_each(settings, names, "updating", partial(sandboxes.update, changes=request))
 
 
 @command(
@@ -157,4 +159,4 @@ def allow_more(
     except InvalidArgumentError as error:
         raise typer.BadParameter(error.message, param_hint="RULE") from None
     request = sandbox_pb2.UpdateSandboxRequest(add_allow=added.allow, add_allow_dns=added.allow_dns)
-    change_each(settings, [name], "updating", lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+    change_each(settings, [name], "updating", partial(sandboxes.update, changes=request))

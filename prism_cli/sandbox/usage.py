@@ -1,7 +1,6 @@
 """Measures the usage of sandboxes for `prismctl sandbox top`, on all nodes at the same time."""
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
@@ -24,7 +23,7 @@ from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import Column, message_to_dict, name_order
 from prism_cli.terminal.quantities import format_cpu
 from prism_client.aio.connection import Connection
-from prism_client.aio.links import Link
+from prism_client.aio.operations.sandboxes import MEASURE_TIMEOUT_S, measure
 from prism_client.aio.regions import (
     RegionWatch,
     ask_regions,
@@ -34,16 +33,10 @@ from prism_client.aio.regions import (
 )
 from prism_client.aio.watching import list_sandboxes
 from prism_client.enums import state_name
-from prism_client.failures import Deadline
+from prism_contract.rpc.status import RemoteError
 
-#: A node needs milliseconds to measure. After this time its sandboxes are shown with an error.
-_MEASURE_TIMEOUT_S: Final = 5.0
 #: Time between the two measurements that give the first CPU usage.
 _FIRST_INTERVAL_S: Final = 1.0
-#: Maximum number of concurrent calls.
-_CALLS_MAX: Final = 64
-#: The server accepts at most 1,000 ids in one call.
-_IDS_MAX: Final = 1000
 _STATES_WITH_PROCESSES: Final = (pb.SANDBOX_STATE_READY, pb.SANDBOX_STATE_PAUSED)
 
 
@@ -216,16 +209,16 @@ class Meter:
         self, connection: Connection, timeout_s: float, every_s: float
     ) -> AsyncGenerator[list[Measured], None]:
         """Yield the measurements in one region, from the second one on."""
-        previous, _ = await self._measure(connection, await self._list(connection, timeout_s))
+        previous, _ = await measure(connection, await self._list(connection, timeout_s))
         await asyncio.sleep(min(_FIRST_INTERVAL_S, every_s))
         while True:
             sandboxes = await self._list(connection, timeout_s)
-            usages, errors = await self._measure(connection, sandboxes)
+            usages, errors = await measure(connection, sandboxes)
             measurements = []
             for sandbox in sandboxes:
                 usage = usages.get(sandbox.id)
                 cpu = None if usage is None else _millicores(previous.get(sandbox.id), usage)
-                error = errors.get(sandbox.node_id, "")
+                error = _explain(errors.get(sandbox.node_id))
                 measurements.append(
                     Measured(sandbox, usage, cpu, "" if usage is not None else error)
                 )
@@ -244,42 +237,14 @@ class Meter:
         self._missing -= {text for each in selected for text in (each.name, each.id)}
         return selected
 
-    async def _measure(
-        self, connection: Connection, sandboxes: Sequence[pb.Sandbox]
-    ) -> tuple[dict[str, pb.SandboxUsage], dict[str, str]]:
-        """Return measurements by sandbox id, and errors by node id."""
-        by_node: dict[str, list[str]] = defaultdict(list)
-        for sandbox in sandboxes:
-            by_node[sandbox.node_id].append(sandbox.id)
-        requests = [
-            pb.MeasureSandboxesRequest(node=node, sandbox_ids=ids[first : first + _IDS_MAX])
-            for node, ids in by_node.items()
-            for first in range(0, len(ids), _IDS_MAX)
-        ]
-        usages: dict[str, pb.SandboxUsage] = {}
-        errors: dict[str, str] = {}
-        link = await connection.connect(Deadline(connection.timeout_s))
-        limit = asyncio.Semaphore(_CALLS_MAX)
 
-        async def ask(request: pb.MeasureSandboxesRequest) -> None:
-            async with limit:
-                try:
-                    answer = await link.stubs.sandboxes.MeasureSandboxes(
-                        request, timeout=_MEASURE_TIMEOUT_S
-                    )
-                except grpc.RpcError as error:
-                    errors[request.node] = self._explain(error, link)
-                else:
-                    usages.update({usage.sandbox_id: usage for usage in answer.usages})
-
-        await asyncio.gather(*map(ask, requests))
-        return usages, errors
-
-    def _explain(self, rpc_error: grpc.RpcError, link: Link) -> str:
-        error = self._connection.to_error(rpc_error, link)
-        if error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return f"the node did not answer within {_MEASURE_TIMEOUT_S:g} s"
-        return error.message
+def _explain(error: RemoteError | None) -> str:
+    """Return why a node has sent no measurements; empty if there is no error."""
+    if error is None:
+        return ""
+    if error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return f"the node did not answer within {MEASURE_TIMEOUT_S:g} s"
+    return error.message
 
 
 def _millicores(previous: pb.SandboxUsage | None, current: pb.SandboxUsage) -> int | None:

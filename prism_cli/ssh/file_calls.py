@@ -2,24 +2,25 @@
 
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import asyncssh
 from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import format_error
-from prism_client.aio.connection import Connection, send_known_recoveries
-from prism_client.aio.exec import AsyncExec
-from prism_client.aio.links import Stubs
+from prism_client.aio.connection import send_known_recoveries
+from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.archives import read_ahead
-from prism_client.aio.streams.downloads import download
-from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.reasons import has_trait
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
 
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
@@ -33,25 +34,29 @@ class FileCalls:
     """Calls for the files of one sandbox.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox's id.
+        sandbox: The sandbox.
         user: The user whose permissions apply, and who owns new files; empty means root.
     """
 
-    def __init__(self, connection: Connection, sandbox: str, user: str) -> None:
-        self._connection = connection
-        #: Fields of all requests.
-        self.target: Final[dict[str, Any]] = {"sandbox": sandbox, "user": user}
+    def __init__(self, sandbox: SandboxRef, user: str) -> None:
+        self._sandbox = sandbox
+        self._user = user
 
-    async def call(self, method: Callable[[Stubs], Callable[..., Any]], request: Any) -> Any:
-        """Make a call, and return the response."""
+    async def call(
+        self,
+        operation: Callable[Concatenate[SandboxRef, Arguments], Awaitable[Result]],
+        /,
+        *arguments: Arguments.args,
+        **named: Arguments.kwargs,
+    ) -> Result:
+        """Run an operation that has the argument `user`, and return its result."""
+        named["user"] = self._user
         with as_sftp_errors():
-            return await self._connection.call(method, request)
+            return await operation(self._sandbox, *arguments, **named)
 
     async def stat(self, path: str) -> pb.FileInfo:
         """Return the attributes of a path, without following a link at its end."""
-        request = pb.StatFileRequest(**self.target, path=path)
-        return await self.call(lambda stubs: stubs.sandboxes.StatFile, request)  # type: ignore[no-any-return]
+        return await self.call(files.stat, path)
 
     async def find(self, path: str) -> pb.FileInfo | None:
         """Return the attributes of a path after following links; None if nothing is there."""
@@ -69,15 +74,12 @@ class FileCalls:
 
     def read(self, path: str, offset: int) -> AsyncIterator[pb.ReadFileResponse]:
         """Yield the contents of a file from an offset on. The next part is read ahead."""
-        request = pb.ReadFileRequest(**self.target, path=path, offset=offset)
-        timeout_s = self._connection.sandbox_timeout_s
-        return read_ahead(
-            download(self._connection, lambda stubs: stubs.sandboxes.ReadFile, request, timeout_s)
-        )
+        return read_ahead(files.read_stream(self._sandbox, path, user=self._user, offset=offset))
 
     async def open_write(self, first: pb.WriteFileRequest) -> RequestStream:
         """Return a new call that writes a file."""
-        return await RequestStream.open(self._connection, lambda it: it.sandboxes.WriteFile, first)
+        first.user = self._user
+        return await files.open_write(self._sandbox, first)
 
     async def run(self, *argv: str, is_idempotent: bool = True) -> str:
         """Run a program of the sandbox, and return its output.
@@ -85,16 +87,7 @@ class FileCalls:
         Raises:
             SFTPFailure: There is no such program, or it failed.
         """
-        start = pb.ExecStart(
-            **self.target,
-            argv=argv,
-            helper=is_idempotent,
-            wait_ready=True,
-        )
-        stream = ExecStream(self._connection, self.target["sandbox"], start)
-        with as_sftp_errors():
-            await stream.open()
-            result = await AsyncExec(self._connection, start.sandbox, stream).wait()
+        result = await self.call(commands.run, argv, helper=is_idempotent)
         if result.exit_code:
             raise asyncssh.SFTPFailure(result.stderr.strip() or f"{argv[0]} failed")
         return result.stdout

@@ -166,7 +166,7 @@ class FileWriter:
         del self._buffer[:CHUNK_BYTES_MAX]
         self._sent += len(request.data)
         if self._stream is None:
-            request.MergeFrom(pb.WriteFileRequest(**self._calls.target, path=self.path))
+            request.path = self.path
         if is_last:  # clients set the attributes after they have sent the data
             request.mode = 0 if self.keeps_mode else self.mode or MODE_MIN
             if self.modified_s is not None:

@@ -18,6 +18,7 @@ from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.lifecycle import find_sandbox
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import get_latest
@@ -54,7 +55,7 @@ class SandboxServer(asyncssh.SSHServer):
 
     def session_requested(self) -> asyncssh.SSHServerSession[bytes]:
         """Return the handler of a shell, a command or a file transfer."""
-        files = partial(open_files, self._connection, self._sandbox.id, self._user)
+        files = partial(open_files, SandboxRef(self._connection, self._sandbox.id), self._user)
         return CommandSession(self._connection, self._sandbox, self._user, files, self._group)
 
     def connection_requested(

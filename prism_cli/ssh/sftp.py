@@ -14,7 +14,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.ssh.file_calls import FileCalls, find_home, find_user, set_extensions
 from prism_cli.ssh.open_files import MODE_MIN, SAME_ID, FileReader, FileWriter, format_owner
 from prism_cli.terminal.errors import print_message
-from prism_client.aio.connection import Connection
+from prism_client.aio.operations import files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import SandboxRestoredError
 
 _TYPES: Final = {
@@ -30,18 +31,17 @@ _SECONDS_MAX: Final = 2**32 - 1
 
 
 async def open_files(
-    connection: Connection, sandbox: str, user: str, channel: asyncssh.SSHServerChannel[bytes]
+    sandbox: SandboxRef, user: str, channel: asyncssh.SSHServerChannel[bytes]
 ) -> "SandboxFiles":
     """Return the SFTP server for one session.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox's id.
+        sandbox: The sandbox.
         user: The user in the sandbox. If empty, the image's user.
         channel: The channel of the session.
     """
-    user = user or await find_user(FileCalls(connection, sandbox, ""))
-    calls = FileCalls(connection, sandbox, user)
+    user = user or await find_user(FileCalls(sandbox, ""))
+    calls = FileCalls(sandbox, user)
     homes = {}
     try:
         directory = (await calls.stat(".")).path
@@ -281,9 +281,7 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName]:
         """Yield the entries of a directory."""
-        request = pb.ListFilesRequest(**self._calls.target, path=self._path(path))
-        listed = await self._calls.call(lambda stubs: stubs.sandboxes.ListFiles, request)
-        for info in listed.files:
+        for info in await self._calls.call(files.list_directory, self._path(path)):
             name = posixpath.basename(info.path).encode()
             yield asyncssh.SFTPName(name, attrs=self._attributes(info))
 
@@ -292,10 +290,8 @@ class SandboxFiles(asyncssh.SFTPServer):
         # scp must be able to fill the directory.
         default = 0o777 if self.scp_mode is None else self.scp_mode | stat.S_IRWXU
         mode = (default if attrs.permissions is None else attrs.permissions) & 0o777
-        request = pb.MakeDirectoryRequest(
-            **self._calls.target, path=self._path(path), mode=mode & ~_UMASK or MODE_MIN
-        )
-        await self._calls.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        mode = mode & ~_UMASK or MODE_MIN
+        await self._calls.call(files.make_directory, self._path(path), parents=False, mode=mode)
 
     async def remove(self, path: bytes) -> None:
         """Remove a file or a link."""
@@ -311,8 +307,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         if (info.type == pb.FILE_TYPE_DIRECTORY) is not is_directory:
             what = "is not a directory" if is_directory else "is a directory"
             raise asyncssh.SFTPFailure(f"{info.path} {what}")
-        request = pb.RemoveFileRequest(**self._calls.target, path=info.path)
-        await self._calls.call(lambda stubs: stubs.sandboxes.RemoveFile, request)
+        await self._calls.call(files.remove, info.path)
         self._abort_writer(info.path)
 
     async def _commit_writers(self, path: str) -> list[FileWriter]:
@@ -337,10 +332,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         source = self._absolute(oldpath)
         target = self._absolute(newpath)
         writers = await self._commit_writers(source)
-        request = pb.MoveFileRequest(
-            **self._calls.target, source_path=self._path(oldpath), target_path=self._path(newpath)
-        )
-        await self._calls.call(lambda stubs: stubs.sandboxes.MoveFile, request)
+        await self._calls.call(files.move, self._path(oldpath), self._path(newpath))
         if source != target:
             self._abort_writer(target)
         for writer in writers:
@@ -351,10 +343,7 @@ class SandboxFiles(asyncssh.SFTPServer):
     async def symlink(self, oldpath: bytes, newpath: bytes) -> None:
         """Create a link at `newpath`, unless it exists."""
         await self._check_free(newpath)
-        request = pb.MakeLinkRequest(
-            **self._calls.target, path=self._path(newpath), target=_text(oldpath)
-        )
-        await self._calls.call(lambda stubs: stubs.sandboxes.MakeLink, request)
+        await self._calls.call(files.make_link, self._path(newpath), _text(oldpath))
 
     async def _check_free(self, path: bytes) -> None:
         await self._commit_writers(self._absolute(path))

@@ -268,18 +268,20 @@ def fork_sandbox(
 
 
 def delete_sandboxes(
-    connection: Connection, requests: Sequence[pb.DeleteSandboxRequest]
+    connection: Connection, ids: Iterable[str], *, force: bool = True, wait: bool = False
 ) -> Batch[pb.DeleteSandboxRequest]:
-    """Return a batch that deletes sandboxes."""
-    requests = [with_request_id(each) for each in requests]
+    """Return a batch that deletes sandboxes by their ids or names."""
+    requests = [
+        with_request_id(pb.DeleteSandboxRequest(sandbox=each, force=force, wait=wait))
+        for each in ids
+    ]
 
     async def send(chunk: Sequence[pb.DeleteSandboxRequest]) -> Sequence[pb.ItemResult]:
         request = pb.BatchDeleteSandboxesRequest(requests=chunk)
         answer = await connection.call(lambda stubs: stubs.sandboxes.BatchDeleteSandboxes, request)
         return answer.results  # type: ignore[no-any-return]
 
-    waits = any(request.wait for request in requests)
-    chunk_items = _WAITING_CHUNK_ITEMS if waits else _CHUNK_ITEMS
+    chunk_items = _WAITING_CHUNK_ITEMS if wait else _CHUNK_ITEMS
     return Batch(connection.timeout_s, requests, send, chunk_items)
 
 
@@ -384,7 +386,6 @@ async def _undo_creates(connection: Connection, batch: Batch[pb.CreateSandboxReq
 
 async def delete_all(connection: Connection, ids: Iterable[str]) -> Iterable[PrismError]:
     """Delete sandboxes with few calls, and return the errors. Missing sandboxes are ignored."""
-    requests = [pb.DeleteSandboxRequest(sandbox=each, force=True) for each in ids]
-    batch = delete_sandboxes(connection, requests)
+    batch = delete_sandboxes(connection, ids)
     await batch.send()
     return [error for error in batch.failed.values() if error.reason != "NOT_FOUND"]

@@ -33,7 +33,7 @@ from prism_client.aio.streams.archives import (
     send,
     to_problems,
 )
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, check_size
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB, KIB, MIB
 from prism_contract.reasons import BY_SANDBOX
@@ -61,12 +61,6 @@ READ_LIMIT_BYTES: Final = 64 * MIB
 DOWNLOAD_LIMIT_BYTES: Final = GIB
 #: An entry of a download counts as at least this size, so that the limit also protects inodes.
 ENTRY_BYTES_MIN: Final = 4 * KIB
-
-
-def check_size(subject: str, size: int, limit: int | None, reason: str = "FILE_TOO_LARGE") -> None:
-    """Raise `ClientError` if data from a sandbox exceeds the limit of its caller."""
-    if limit is not None and size > limit:
-        raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)
 
 
 @dataclass(slots=True)

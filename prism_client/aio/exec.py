@@ -9,7 +9,6 @@ from typing import Final, Literal
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
-from prism_client.aio.copying import check_size
 from prism_client.aio.options import encode_text
 from prism_client.aio.results import (
     Output,
@@ -24,7 +23,7 @@ from prism_client.aio.results import (
 )
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import wait_for
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, check_size
 from prism_client.hints import HintsMixin
 from prism_contract.errors import (
     DeadlineError,

@@ -17,7 +17,6 @@ from prism_client.aio.copying import (
     READ_LIMIT_BYTES,
     CopyError,
     CopyResult,
-    check_size,
     run_copy,
 )
 from prism_client.aio.images import COPY_TIMEOUT_S
@@ -25,7 +24,7 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import check_text
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, check_size
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
 from prism_contract.threads import run_in_thread

@@ -185,7 +185,8 @@ def test_a_server_with_another_protocol_is_reported(inline: Run, web_server: Web
         ("--version >/dev/full", 1, "standard output: No space left on device"),
         ("sandbox forward web 0:80 >/dev/full", 1, "standard output: No space left on device"),
         ("exec -i web cat <&- >&-", 0, ""),
-        (r"exec web $(printf '\377')", 125, "not UTF-8"),
+        (r"exec web $(printf '\377')", 125, "cannot be encoded in UTF-8"),
+        (r"exec --session main web rm $(printf '\377')", 125, "cannot be encoded in UTF-8"),
     ],
 )
 def test_full_or_closed_streams_and_bytes_as_arguments_cause_no_traceback(

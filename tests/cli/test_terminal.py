@@ -154,7 +154,7 @@ def test_the_modes_of_a_command_that_was_killed_are_taken_back(
 ) -> None:
     killed = pb.ExecExit(exit_code=137, signal=9, reason="TIMEOUT")
     stream.receive = AsyncMock(side_effect=[pb.ExecOutput(data=b"\x1b[?1049h"), killed])
-    attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=Mock()).run()
+    attached_exec.AttachedExec(Mock(), None, stdin=True, terminal=Mock()).run()
     assert capfd.readouterr().out.endswith("\x1b[?1049l")
 
 
@@ -165,4 +165,4 @@ def test_a_hangup_ends_with_its_signal_although_the_terminal_is_gone(
     terminal = Mock(enter_raw=lambda: signal.raise_signal(signal.SIGTERM))
     stream.receive = AsyncMock()
     with pytest.raises(SignalExitError):
-        attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=terminal).run()
+        attached_exec.AttachedExec(Mock(), None, stdin=True, terminal=terminal).run()

@@ -12,6 +12,8 @@ from prism_cli.terminal.output import write_each
 from prism_cli.terminal.quantities import parse_pairs
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.model import Project
@@ -68,13 +70,7 @@ async def _start(
     connection: Connection, project: Project, options: SandboxOptions
 ) -> list[pb.Sandbox]:
     started = await start_project(connection, project, options, _show)
-    return [await _get(connection, each.id) for each in started.values()]
-
-
-async def _get(connection: Connection, sandbox_id: str) -> pb.Sandbox:
-    request = pb.GetSandboxRequest(sandbox=sandbox_id)
-    sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-    return sandbox
+    return [await sandboxes.get(SandboxRef(connection, each.id)) for each in started.values()]
 
 
 def _show(text: str) -> None:

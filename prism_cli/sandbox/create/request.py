@@ -11,7 +11,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.sandbox.options import make_network
 from prism_client.aio.options import apply_environment, reset_fields, to_duration
-from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError
 
 
@@ -75,8 +74,3 @@ def _set(request: pb.CreateSandboxRequest, flag: Flag, value: Any) -> None:
     elif field.message_type is Duration.DESCRIPTOR:
         value = to_duration(value)
     parent.MergeFrom(type(parent)(**{name: value}))
-
-
-def create_sandbox(client: Client, request: pb.CreateSandboxRequest) -> pb.Sandbox:
-    """Create a sandbox, and return it as it was committed, usually PENDING or SCHEDULED."""
-    return client.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)

@@ -13,7 +13,6 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_cli.project.views import describe_quota
 from prism_cli.sandbox.create.flags import FLAGS
-from prism_cli.sandbox.create.request import create_sandbox
 from prism_cli.sandbox.results import (
     send_all,
     show_progress,
@@ -32,6 +31,7 @@ from prism_cli.terminal.progress import Advance, progress
 from prism_client.aio.batches import Batch, create_sandboxes, delete_all
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import apply_snapshot, get_snapshot
+from prism_client.aio.operations.sandboxes import create
 from prism_client.aio.watching import (
     NO_SUITABLE_NODE,
     READY,
@@ -65,7 +65,7 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
             if request.wait_for_quota:
                 sandbox = run(_create_within_quota(client.connection, request, show))
             else:
-                sandbox = create_sandbox(client, request)
+                sandbox = client.run(create, request)
             name = client.connection.name_of(sandbox)
             if wait:
                 sandbox = _wait_until_ready(client, sandbox, request.wait_for_node, show)
@@ -116,7 +116,7 @@ async def _create_within_quota(
     async with asyncio.TaskGroup() as group:
         quota_display = group.create_task(_show_quota(connection, show))
         try:
-            outcome = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+            outcome = await create(connection, request)
         except PrismError as error:
             outcome = error
         quota_display.cancel()

@@ -2,10 +2,9 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
-from typing_extensions import Unpack
 
 from prism_client.aio.exec import AsyncExec, kill_if_started
 from prism_client.aio.opening import awaitable_context_manager
@@ -28,6 +27,9 @@ from prism_client.aio.results import (
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import InvalidArgumentError
+
+if TYPE_CHECKING:  # the import would slow down `prismctl exec`
+    from typing_extensions import Unpack
 
 OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
@@ -63,7 +65,7 @@ def describe(
     *,
     stdin: bool = False,
     terminal: tuple[int, int] | None = None,
-    **options: Unpack[CommandOptions],
+    **options: "Unpack[CommandOptions]",
 ) -> pb.ExecStart:
     """Check a command and its options, and return the request for `open_stream`.
 
@@ -128,7 +130,7 @@ async def start(
     terminal: tuple[int, int] | None = None,
     on_disconnect: OnDisconnect = "keep",
     buffered: bool = False,
-    **options: Unpack[CommandOptions],
+    **options: "Unpack[CommandOptions]",
 ) -> AsyncExec:
     """Start a command, as `AsyncSandbox.start_exec` describes it.
 
@@ -159,7 +161,7 @@ async def run(
     input: str | bytes | None = None,
     check: bool = False,
     output_limit: int | None = None,
-    **options: Unpack[CommandOptions],
+    **options: "Unpack[CommandOptions]",
 ) -> Result:
     """Run a command to its end, as `AsyncSandbox.exec` describes it."""
     timeout = options.get("timeout")

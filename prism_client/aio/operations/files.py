@@ -8,13 +8,12 @@ from collections.abc import AsyncGenerator, AsyncIterable
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Reconnection
-from prism_client.aio.copying import check_size
 from prism_client.aio.links import Attempts
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import check_text
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.errors import UnreachableError
+from prism_client.errors import UnreachableError, check_size
 from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.repeats import with_request_id

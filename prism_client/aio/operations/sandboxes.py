@@ -1,14 +1,27 @@
 """Reads and changes the record of one sandbox: its settings and its state."""
 
-from collections.abc import Callable, Collection
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from typing import Final
 
+import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import to_duration
 from prism_client.aio.watching import PAUSED, READY, SAVED, wait_limit_s, wait_until
+from prism_client.failures import Deadline
+from prism_contract.rpc.status import RemoteError
+
+#: A node needs milliseconds to measure. After this time `measure` reports an error for the node.
+MEASURE_TIMEOUT_S: Final = 5.0
+#: Maximum number of concurrent calls of `measure`.
+_MEASURE_CALLS_MAX: Final = 64
+#: The server accepts at most 1,000 ids in one call.
+_MEASURE_IDS_MAX: Final = 1000
 
 
 async def get(
@@ -17,6 +30,7 @@ async def get(
     with_usage: bool = False,
     with_history: bool = False,
     with_explanation: bool = False,
+    stale: bool = False,
     timeout_s: float | None = None,
 ) -> pb.Sandbox:
     """Return the current record of a sandbox. The cluster also accepts a prefix of a name or id."""
@@ -25,6 +39,7 @@ async def get(
         with_usage=with_usage,
         with_history=with_history,
         with_explanation=with_explanation,
+        consistency=pb.CONSISTENCY_STALE if stale else None,
     )
     return await sandbox.call(lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s)
 
@@ -104,3 +119,41 @@ async def start(sandbox: SandboxRef) -> Transition:
     request = pb.StartSandboxRequest(sandbox=sandbox.id)
     record = await sandbox.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
     return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
+
+
+async def create(connection: Connection, request: pb.CreateSandboxRequest) -> pb.Sandbox:
+    """Create a sandbox, and return it as it was committed, usually PENDING or SCHEDULED."""
+    record: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+    return record
+
+
+async def measure(
+    connection: Connection, sandboxes: Iterable[pb.Sandbox]
+) -> tuple[dict[str, pb.SandboxUsage], dict[str, RemoteError]]:
+    """Return the usage by sandbox id, and errors by node id. A node that fails gets no retry."""
+    by_node: dict[str, list[str]] = defaultdict(list)
+    for sandbox in sandboxes:
+        by_node[sandbox.node_id].append(sandbox.id)
+    requests = [
+        pb.MeasureSandboxesRequest(node=node, sandbox_ids=ids[first : first + _MEASURE_IDS_MAX])
+        for node, ids in by_node.items()
+        for first in range(0, len(ids), _MEASURE_IDS_MAX)
+    ]
+    usages: dict[str, pb.SandboxUsage] = {}
+    errors: dict[str, RemoteError] = {}
+    link = await connection.connect(Deadline(connection.timeout_s))
+    limit = asyncio.Semaphore(_MEASURE_CALLS_MAX)
+
+    async def ask(request: pb.MeasureSandboxesRequest) -> None:
+        async with limit:
+            try:
+                answer = await link.stubs.sandboxes.MeasureSandboxes(
+                    request, timeout=MEASURE_TIMEOUT_S
+                )
+            except grpc.RpcError as error:
+                errors[request.node] = connection.to_error(error, link)
+            else:
+                usages.update({usage.sandbox_id: usage for usage in answer.usages})
+
+    await asyncio.gather(*map(ask, requests))
+    return usages, errors

@@ -7,8 +7,8 @@ import zlib
 from pathlib import Path
 from typing import Final
 
-from prism_client.aio.copying import ENTRY_BYTES_MIN, check_size
-from prism_client.errors import ClientError
+from prism_client.aio.copying import ENTRY_BYTES_MIN
+from prism_client.errors import ClientError, check_size
 from prism_contract.limits import MIB
 from prism_formats.archive.compressed import TooLargeError
 from prism_formats.archive.members import TAR_ERRORS, read_members

@@ -34,13 +34,13 @@ from agents.sandbox.util.tar_utils import (
 from agents.sandbox.workspace_paths import sandbox_path_str
 
 from prism_client.aio import results
-from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, check_size
+from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.operations import commands
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import READY, condition_of
-from prism_client.errors import ClusterFaultError
+from prism_client.errors import ClusterFaultError, check_size
 from prism_client.integrations.faults import FaultLatch, is_in_recovery
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
 from prism_client.integrations.openai_agents.state import PrismSandboxSessionState
