@@ -273,7 +273,7 @@ def test_a_change_of_a_restorable_sandbox_waits_as_long_as_in_the_sdk(
     inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wait = AsyncMock(return_value=fake.put("web", spec={"on_node_loss": pb.ON_NODE_LOSS_RESTORE}))
-    monkeypatch.setattr("prism_cli.sandbox.lifecycle.wait_until", wait)
+    monkeypatch.setattr("prism_client.aio.operations.sandboxes.wait_until", wait)
     inline("start", "web")
     assert wait.call_args.args[-1] == SANDBOX_WAIT_S
 
@@ -287,6 +287,14 @@ def piece(
         stream=stream,  # type: ignore[arg-type]
         data=data,
     )
+
+
+def test_info_reads_stale_data_only_if_asked(inline: Run, fake: FakePrism) -> None:
+    fake.put("web")
+    inline("sandbox", "info", "web")
+    inline("sandbox", "info", "web", "--stale")
+    is_stale = [each.consistency == pb.CONSISTENCY_STALE for each in fake.requests("GetSandbox")]
+    assert is_stale == [False, True]
 
 
 def test_stale_reads_do_not_need_a_leader(inline: Run, fake: FakePrism) -> None:

@@ -26,10 +26,9 @@ class Calls:
     def __init__(self, contents: bytes = b"", refused: str = "") -> None:
         #: Path of a file that programs may not change.
         self.refused = refused
-        self.target = {"sandbox": "sb-1", "user": "app"}
         self.contents = contents
         self.offsets: list[int] = []
-        self.requests: list[pb.WriteFileRequest] = []
+        self.requests: list[Any] = []
         self.is_finished = False
         self.programs: list[tuple[str, ...]] = []
 
@@ -69,8 +68,10 @@ class Calls:
     async def stat(self, path: str) -> pb.FileInfo:
         return pb.FileInfo(path=path)
 
-    async def call(self, _method: object, request: Any) -> None:
-        self.requests.append(request)
+    async def call(self, operation: Any, *arguments: object, **named: object) -> None:
+        sandbox = Mock(id="sb-1", use=AsyncMock())
+        await operation(sandbox, *arguments, **named)
+        self.requests.append(sandbox.use.call_args.args[1])
 
     @property
     def written(self) -> bytes:
@@ -335,6 +336,12 @@ async def test_a_directory_without_permissions_does_not_become_readable_for_all(
     assert calls.requests[0].mode == 0o400
 
 
+async def test_a_directory_is_created_without_its_parents() -> None:
+    calls = Calls()
+    await files(calls).mkdir(b"/new", asyncssh.SFTPAttrs())
+    assert not calls.requests[0].parents
+
+
 async def converse(server: SandboxFiles, *packets: bytes) -> bytes:
     """Send packets and then end of file through asyncssh, and return all responses."""
     reader: Any = asyncio.StreamReader()
@@ -360,7 +367,7 @@ async def test_an_upload_is_complete_only_if_the_client_closes_it(is_closed: boo
 
 
 async def test_the_extension_that_needs_local_files_is_not_offered() -> None:
-    offer = await converse(await open_files(AsyncMock(), "sb-1", "app", Mock(get_command=str)))
+    offer = await converse(await open_files(AsyncMock(id="sb-1"), "app", Mock(get_command=str)))
     assert b"expand-path@" in offer
     assert b"ranges@" not in offer
 

@@ -59,6 +59,15 @@ def test_detach_keys_leave_the_command_running(
     assert again.wait_for_exit() == 5
 
 
+def test_a_terminal_gets_no_input_unless_the_user_asks(
+    start_terminal: StartTerminal, fake: FakePrism
+) -> None:
+    assert start_terminal("exec", "-t", "web", "--", "exit", "0").wait_for_exit() == 0
+    (start,) = fake.requests("Exec")
+    assert start.HasField("terminal")
+    assert not start.stdin
+
+
 def test_attaching_after_the_command_has_ended_says_so(start_terminal: StartTerminal) -> None:
     session = start_terminal("sandbox", "exec", "-it", "web", "--", "exit", "0")
     assert session.wait_for_exit() == 0

@@ -39,7 +39,7 @@ async def get(
         with_usage=with_usage,
         with_history=with_history,
         with_explanation=with_explanation,
-        consistency=pb.CONSISTENCY_STALE if stale else None,
+        consistency=pb.CONSISTENCY_STALE if stale else pb.CONSISTENCY_UNSPECIFIED,
     )
     return await sandbox.call(lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s)
 
