@@ -94,7 +94,7 @@ def _runsc_command(target: Target) -> tuple[str, ...]:
 
 
 def _call_api(target: Target, runtime: str) -> None:
-    """Create a sandbox and run a command with the fewest calls of the API."""
+    """Create a sandbox and run a command with two operations, and nothing else of the SDK."""
 
     async def call() -> None:
         connection = target.client.connection
@@ -126,7 +126,7 @@ def first_command(target: Target, size: Size) -> Round:
 
 
 def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]:
-    """Measure the SDK, the raw API and, on a local cluster, the bare runtime, alternately."""
+    """Measure the SDK, its operations and, on a local cluster, the bare runtime, alternately."""
     sdk = list[float]()
     api = list[float]()
     bare = list[float]()
