@@ -17,7 +17,6 @@ from prism_client.aio.copying import (
     READ_LIMIT_BYTES,
     CopyError,
     CopyResult,
-    check_size,
     run_copy,
 )
 from prism_client.aio.models import FileInfo
@@ -32,7 +31,7 @@ from prism_client.aio.operations.snapshot_files import (
     stat_snapshot_file,
 )
 from prism_client.arguments import check_text
-from prism_client.errors import ClientError
+from prism_client.errors import ClientError, check_size
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.threads import run_in_thread
 

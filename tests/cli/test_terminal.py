@@ -59,6 +59,15 @@ def test_detach_keys_leave_the_command_running(
     assert again.wait_for_exit() == 5
 
 
+def test_a_terminal_gets_no_input_unless_the_user_asks(
+    start_terminal: StartTerminal, fake: FakePrism
+) -> None:
+    assert start_terminal("exec", "-t", "web", "--", "exit", "0").wait_for_exit() == 0
+    (start,) = fake.requests("Exec")
+    assert start.HasField("terminal")
+    assert not start.stdin
+
+
 def test_attaching_after_the_command_has_ended_says_so(start_terminal: StartTerminal) -> None:
     session = start_terminal("sandbox", "exec", "-it", "web", "--", "exit", "0")
     assert session.wait_for_exit() == 0
@@ -154,7 +163,7 @@ def test_the_modes_of_a_command_that_was_killed_are_taken_back(
 ) -> None:
     killed = pb.ExecExit(exit_code=137, signal=9, reason="TIMEOUT")
     stream.receive = AsyncMock(side_effect=[pb.ExecOutput(data=b"\x1b[?1049h"), killed])
-    attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=Mock()).run()
+    attached_exec.AttachedExec(Mock(), None, stdin=True, terminal=Mock()).run()
     assert capfd.readouterr().out.endswith("\x1b[?1049l")
 
 
@@ -165,4 +174,4 @@ def test_a_hangup_ends_with_its_signal_although_the_terminal_is_gone(
     terminal = Mock(enter_raw=lambda: signal.raise_signal(signal.SIGTERM))
     stream.receive = AsyncMock()
     with pytest.raises(SignalExitError):
-        attached_exec.AttachedExec(Mock(), "web", None, stdin=True, terminal=terminal).run()
+        attached_exec.AttachedExec(Mock(), None, stdin=True, terminal=terminal).run()

@@ -11,6 +11,8 @@ from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_each
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.model import Project
@@ -58,8 +60,7 @@ async def _start(
 
 async def _get(connection: Connection, region: str, sandbox_id: str) -> pb.Sandbox:
     connection = connection.in_region(region) if region else connection
-    request = pb.GetSandboxRequest(sandbox=sandbox_id)
-    sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    sandbox = await sandboxes.get(SandboxRef(connection, sandbox_id))
     sandbox.region = sandbox.region or region
     return sandbox
 

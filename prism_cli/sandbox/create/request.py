@@ -9,7 +9,6 @@ from prism_cli.sandbox.create.flags import flag_error
 from prism_client.aio.options import request_for
 from prism_client.options.apply import make_spec
 from prism_client.options.table import OPTIONS
-from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError
 
 _Built = TypeVar("_Built")
@@ -49,8 +48,3 @@ def _check_flags(
         if option.needs == "start_command" and not options.get(option.needs):
             problem = "add --start-command, or a command after --"
         raise flag_error(option, problem) from None
-
-
-def create_sandbox(client: Client, request: pb.CreateSandboxRequest) -> pb.Sandbox:
-    """Create a sandbox, and return it as it was committed, usually PENDING or SCHEDULED."""
-    return client.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
