@@ -19,6 +19,7 @@ from bench.clusters import LocalTarget
 from prism_cli.bench.figures import Round
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
+from prism_client.aio.operations.nodes import create_node_group, get_node_group, update_node_group
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
 from tests.rigs.cluster import Cluster
@@ -37,8 +38,7 @@ class GrowingTarget(LocalTarget):
 
     def group(self) -> pb.NodeGroup:
         """Return the node group."""
-        request = pb.GetNodeGroupRequest(name="here")
-        return self.client.call(lambda stubs: stubs.node_groups.GetNodeGroup, request)
+        return self.client.run(get_node_group, "here")
 
     def nodes(self) -> int:
         """Return how many nodes run or start. None of them stops."""
@@ -62,16 +62,14 @@ def growing(size: Size) -> Iterator[GrowingTarget]:
         )
         group.idle.seconds = 5
         target.connect_to_all()
-        create = pb.CreateNodeGroupRequest(group=group)
-        target.client.call(lambda stubs: stubs.node_groups.CreateNodeGroup, create)
+        target.client.run(create_node_group, group)
         try:
             wait_for("the first nodes", target.runtimes)
             yield target
         finally:
             target.remove_run()
             group.nodes_min = group.nodes_max = 0
-            update = pb.UpdateNodeGroupRequest(group=group)
-            target.client.call(lambda stubs: stubs.node_groups.UpdateNodeGroup, update)
+            target.client.run(update_node_group, group)
             wait_for("the end of all nodes", lambda: not target.group().instances, TIMEOUT_S)
             assert os.listdir(f"{directory}/nodes") == []
 

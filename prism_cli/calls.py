@@ -3,29 +3,17 @@
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack
 
-from grpc.aio import UnaryUnaryMultiCallable
 from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
-from prism_client.aio.links import Stubs
 from prism_client.aio.operations.projects import get_project
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.failures import error_of
-from prism_client.sync.client import Arguments, Client, Operation, Request, Response
+from prism_client.sync.client import Arguments, Client, Operation, Response
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
-
-
-def call(
-    settings: Settings,
-    method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
-    request: Request,
-) -> Response:
-    """Connect to the cluster for a single call."""
-    with Client(settings.client_config()) as client:
-        return client.call(method, request)
 
 
 def run_once(

@@ -4,7 +4,7 @@ import asyncio
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -14,11 +14,11 @@ from prism_client.aio.binds import Bind, UncopiedError, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
+from prism_client.aio.operations import commands, files, sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.aio.watching import READY, wait_until
-from prism_client.arguments import to_duration
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, SandboxRestoredError, WrongStateError
 
@@ -48,6 +48,7 @@ class Box:
     Attributes:
         connection: The connection to its region.
         sandbox: The sandbox as it was created.
+        reference: For operations whose report of a recovery goes to a client of Docker.
         handle: The SDK object for the sandbox.
         targets: The paths of all its mounts.
         disk_bytes: The disk usage of its own files at the end of its last run.
@@ -60,6 +61,7 @@ class Box:
         self._groups = settings.groups
         self.connection = connection.to(sandbox)
         self.sandbox = sandbox
+        self.reference = SandboxRef(self.connection, sandbox.id)
         self.handle = AsyncSandbox(connection, sandbox)
         self.targets = targets = [each.target for each in mounts]
         self._binds = [
@@ -97,13 +99,13 @@ class Box:
         return box
 
     async def _prepare(self, settings: ContainerSettings) -> None:
-        files = self.handle.files
         for _, bind in self._binds:
             await bind.resolve_target(self._resolve)
         for problem in await self.push():
             raise ClientError(problem)
-        if settings.makes_directory and not await files.exists(settings.config["WorkingDir"]):
-            await files.make_directory(settings.config["WorkingDir"])
+        directory = settings.config["WorkingDir"]
+        if settings.makes_directory and not await self.handle.files.exists(directory):
+            await self.handle.files.make_directory(directory)
         for tmpfs in settings.spec.tmpfs:
             await self._resolve(tmpfs.path)
         if settings.spec.seal or any(each.seal for each in settings.spec.mounts):
@@ -119,31 +121,16 @@ class Box:
             self.targets.append(target)
         return target
 
-    async def call(self, method: str, request: Any) -> Any:
-        """Call a method of the sandbox service for this sandbox."""
-        request.sandbox = self.sandbox.id
-        return await self.connection.call(lambda stubs: getattr(stubs.sandboxes, method), request)
-
     async def start_exec(self, start: pb.ExecStart) -> ExecStream:
         """Start a command, and return its stream."""
-        start.sandbox = self.sandbox.id
-        start.wait_ready = True
         start.groups[:] = self._groups
-        has_terminal = start.HasField("terminal")
-        stream = ExecStream(
-            self.connection,
-            self.sandbox.id,
-            start,
-            may_lose_input=has_terminal,
-            on_gap=OnGap.MARK if has_terminal else OnGap.MARK_AND_FAIL,
-        )
-        await stream.open()
-        return stream
+        on_gap = OnGap.MARK if start.HasField("terminal") else OnGap.MARK_AND_FAIL
+        return await commands.open_stream(self.reference, start, on_gap=on_gap)
 
     async def follow(self, path: str) -> pb.FileInfo:
         """Return a file or, if it is a symbolic link, the file to which it leads."""
         for _ in range(_LINKS_MAX):
-            info: pb.FileInfo = await self.call("StatFile", pb.StatFileRequest(path=path))
+            info = await files.stat(self.reference, path)
             if info.type != pb.FILE_TYPE_SYMLINK:
                 break
             path = link_target(info)
@@ -157,7 +144,7 @@ class Box:
         while names:
             child = posixpath.normpath(posixpath.join(real, names.pop(0)))
             try:
-                info = await self.call("StatFile", pb.StatFileRequest(path=child))
+                info = await files.stat(self.reference, child)
             except PrismError as error:
                 if isinstance(error, NotFoundError) or error.reason.startswith("FILE_"):
                     return path
@@ -174,10 +161,7 @@ class Box:
 
     async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield a tar archive of `path` under `name`, or of its contents if `name` is empty."""
-        request = pb.ReadArchiveRequest(
-            sandbox=self.sandbox.id, path=path.encode(), name=name.encode(), with_privileges=True
-        )
-        async for part in download(self.connection, lambda it: it.sandboxes.ReadArchive, request):
+        async for part in files.read_archive(self.reference, path, name):
             if part.is_damaged or not all(each.is_warning for each in part.problems):
                 why = "; ".join(each.message for each in part.problems)
                 raise ClientError(f"{path} cannot be read completely: {why}")
@@ -199,26 +183,25 @@ class Box:
         """Let a sandbox that was stopped accept commands and files again."""
         if self._is_awake:
             return
-        sandbox = await self.call("GetSandbox", pb.GetSandboxRequest())
+        sandbox = await sandboxes.get(self.reference)
         if sandbox.has_saved_memory:
-            sandbox = await self.call("ResumeSandbox", pb.ResumeSandboxRequest())
+            sandbox = (await sandboxes.resume(self.reference)).record
         elif sandbox.state == pb.SANDBOX_STATE_STOPPING:
             sandbox = await wait_until(self.connection, sandbox, _STOPPED)
         if sandbox.state == _STOPPED:
-            sandbox = await self.call("StartSandbox", pb.StartSandboxRequest())
+            sandbox = (await sandboxes.start(self.reference)).record
         await wait_until(self.connection, sandbox, READY, (_STOPPED,), timeout_s=_START_TIMEOUT_S)
         self._is_awake = True
 
     async def stop(self) -> None:
         """End all processes, and free the memory. The files stay."""
         self._is_awake = False
-        request = pb.StopSandboxRequest(grace_period=to_duration(0.001))
         # The sandbox may have ended already. `wake` reports it if a restart is impossible.
         with suppress(PrismError):
             try:
-                sandbox = await self.call("StopSandbox", request)
+                sandbox = (await sandboxes.stop(self.reference, grace_period_s=0.001)).record
             except WrongStateError:
-                sandbox = await self.call("GetSandbox", pb.GetSandboxRequest())
+                sandbox = await sandboxes.get(self.reference)
             if sandbox.state == pb.SANDBOX_STATE_STOPPING:
                 # A sandbox that is preempted is QUEUED afterwards.
                 await wait_until(
@@ -231,7 +214,7 @@ class Box:
     async def measure(self) -> None:
         """Set `disk_bytes`. The cluster measures only sandboxes that run."""
         with suppress(PrismError):
-            sandbox = await self.call("GetSandbox", pb.GetSandboxRequest(with_usage=True))
+            sandbox = await sandboxes.get(self.reference, with_usage=True)
             self.disk_bytes = sandbox.usage.disk_bytes
 
     async def delete(self) -> None:

@@ -23,6 +23,8 @@ from prism_cli.docker.signals import SignalSender
 from prism_cli.docker.state import EXIT_NOT_STARTED, ContainerState, Context
 from prism_cli.docker.values import SIGKILL
 from prism_client.aio.forwarding import PortForwarder
+from prism_client.aio.operations import commands, sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.arguments import to_duration
 from prism_contract.backoff import Backoff
@@ -41,12 +43,12 @@ _KILL_AGAIN_S: Final = 1.0
 _MOVED: Final = "Prism has moved the container to another node, and has started its command again"
 
 
-def window(size: list[Any]) -> pb.WindowSize:
-    """Return the size of a new terminal from Docker's `ConsoleSize`."""
+def window(size: list[Any]) -> tuple[int, int]:
+    """Return the rows and columns of a new terminal from Docker's `ConsoleSize`."""
     rows, columns = size if len(size) == 2 and all(size) else (24, 80)
     if not all(type(each) is int and 0 < each < 2**16 for each in (rows, columns)):
         raise DockerError(400, f"invalid size of a terminal: {size}")
-    return pb.WindowSize(rows=rows, columns=columns)
+    return rows, columns
 
 
 class Container(ContainerState):
@@ -91,12 +93,12 @@ class Container(ContainerState):
 
     async def renew_lease(self, lease_s: float) -> None:
         """Extend the ttl of the sandbox, also while it is queued or receives its mounts."""
-        request = pb.UpdateSandboxRequest(sandbox=self.id[:12], ttl=to_duration(lease_s))
+        request = pb.UpdateSandboxRequest(ttl=to_duration(lease_s))
         with suppress(PrismError):  # the next attempt comes soon enough
             if self.box is not None:
-                await self.box.call("UpdateSandbox", request)
+                await sandboxes.update(self.box.reference, request)
             elif self.is_starting:
-                await self.context.connection.call(lambda it: it.sandboxes.UpdateSandbox, request)
+                await sandboxes.update(SandboxRef(self.context.connection, self.id[:12]), request)
 
     def postpone(self, archive: IO[bytes], owner: str) -> bool:
         """Buffer an archive for `/` until the sandbox exists; see `Provisioner.postpone`."""
@@ -163,14 +165,14 @@ class Container(ContainerState):
                 await self._provisioner.unless_removed(box.wake())
                 await box.push_mounts_before_command()
             is_detached = not self.output.has_readers
-            start = pb.ExecStart(
-                argv=self.settings.argv,
+            start = commands.describe(
+                self.settings.argv,
                 cwd=config["WorkingDir"],
                 user=config["User"],
-                stdin=config["OpenStdin"] or config["Tty"],
+                stdin=config["OpenStdin"],
                 terminal=self._terminal,
-                restarts=is_detached and only_keeps_alive(self.settings.argv),
             )
+            start.restarts = is_detached and only_keeps_alive(self.settings.argv)
             self.stream = await box.start_exec(start)
             if is_detached:
                 self.stream.discard_output = self._record_move

@@ -10,8 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.box import Box
 from prism_cli.docker.values import Fields, format_time
+from prism_client.aio.operations import commands
 from prism_client.aio.recoveries import send_known_recoveries
-from prism_client.arguments import to_duration
 from prism_client.containers.health import HealthCheck
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
@@ -35,9 +35,12 @@ class Health:
     def __init__(self, check: HealthCheck, config: Mapping[str, Any]) -> None:
         self.settings = check
         argv = check.argv
-        timeout = to_duration(check.timeout_s)
-        self._start = pb.ExecStart(
-            argv=argv, cwd=config["WorkingDir"], user=config["User"], timeout=timeout, helper=True
+        self._start = commands.describe(
+            argv,
+            cwd=config["WorkingDir"],
+            user=config["User"],
+            timeout=check.timeout_s,
+            helper=True,
         )
         self.status = "starting"
         self._failures = 0

@@ -13,8 +13,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
 from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
@@ -33,6 +31,7 @@ from prism_cli.sandbox.create.request import make_request
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
 from prism_client.options.table import BUILD_OPTIONS
 
 #: Variables that make common clients work with the engine. BuildKit is off because Prism has its
@@ -78,8 +77,7 @@ async def run_engine(
     connection = Connection(settings.client_config())
     try:
         # A wrong address or token is better shown here than inside the program.
-        request = pb.ListSandboxesRequest(page_size=1)
-        await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, request)
+        await sandboxes.probe(connection, connection.timeout_s)
         with _listening(path) as listener:
             engine = Engine(connection, template, build_options, print_message)
             return await _serve(engine, listener, argv)

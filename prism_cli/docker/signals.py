@@ -6,11 +6,10 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
 from prism_cli.docker.http import DockerError
 from prism_cli.docker.state import ContainerState
 from prism_cli.docker.values import SIGKILL
+from prism_client.aio.operations import commands
 from prism_contract.errors import PrismError, SandboxGoneError, SandboxRestoredError
 from prism_contract.reasons import has_trait
 
@@ -58,12 +57,12 @@ class SignalSender:
 
     async def send(self, signal: int) -> PrismError | None:
         """Send a signal once. Return the error if the command does not run now."""
-        if self._container.box is None or self._container.stream is None:
+        if (box := self._container.box) is None or (stream := self._container.stream) is None:
             return None
-        request = pb.KillExecRequest(exec_id=self._container.stream.exec_id, signal=signal)
-        request.first_process_only = signal != SIGKILL
         try:
-            await self._container.box.call("KillExec", request)
+            await commands.kill(
+                box.reference, stream.exec_id, signal, first_process_only=signal != SIGKILL
+            )
         except PrismError as error:
             # The stream of the command says why it does not run.
             is_lost = isinstance(error, SandboxGoneError | SandboxRestoredError)

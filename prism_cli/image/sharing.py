@@ -64,7 +64,7 @@ def commit(
     prismctl image pull IMAGE --all-nodes
     """
     with Client(settings.client_config()) as client, spinner(f"making the image {image}"):
-        committed = run(commit_sandbox(client.connection, name, image, changes or ()))
+        committed = run(commit_sandbox(client.sandbox(name), image, changes or ()))
     write_change(settings.format, committed, name_of(committed))
 
 

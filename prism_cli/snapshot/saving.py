@@ -69,8 +69,7 @@ def snapshot(
     with Client(settings.client_config()) as client, spinner("saving the disk"):
         saved = run(
             create_snapshot(
-                client.connection,
-                name,
+                client.sandbox(name),
                 snapshot_name,
                 memory=False if without_memory else None,
                 ttl=ttl,
@@ -123,7 +122,7 @@ def restore(
                         f"step, or {SNAPSHOT}{number}"
                     )
         snapshot_name = snapshot_name.removeprefix(SNAPSHOT)
-        restored = run(restore_sandbox(client.connection, name, snapshot_name))
+        restored = run(restore_sandbox(client.sandbox(name), snapshot_name))
     for program in restored.lost_programs:
         print_message(f"no longer running: {program}")
     write_change(settings.format, restored, restored.name)

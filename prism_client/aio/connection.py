@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import grpc
@@ -204,7 +204,7 @@ class Connection(Router, RecoveryTracker):
                 continue
             attempts.has_failed = True
             if unknown_outcome and (reply := reply_if_removed(request, error)) is not None:
-                return reply
+                return cast("Response", reply)
             if error.reason == StepPendingError.reason:
                 await asyncio.sleep(limits.RECONNECT_MIN_S)
                 deadline = Deadline(deadline.time_s)

@@ -12,7 +12,9 @@ import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.access import create_port_ticket
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.waking import may_wake, open_when_ready, wake
 from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
@@ -349,8 +351,9 @@ async def create_url(
     public_url = make_url(gateway, sandbox, check_port(port))
     if public is not None:
         labels = {key: value if public else "" for key, value in public_labels([port]).items()}
-        request = pb.UpdateSandboxRequest(sandbox=sandbox.id, labels=labels)
-        await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+        await sandboxes.update(
+            SandboxRef(connection, sandbox.id), pb.UpdateSandboxRequest(labels=labels)
+        )
     if public:
         return public_url
     ticket = await create_port_ticket(connection, sandbox.id, port, ttl_s)

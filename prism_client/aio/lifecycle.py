@@ -9,7 +9,9 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.images import new_request
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import START_TIMEOUT_S, SandboxOptions, start_timeout_s
 from prism_client.aio.watching import (
     READY,
@@ -61,10 +63,8 @@ async def start_sandbox(
     sandbox = pb.Sandbox()
     deadline = Deadline(timeout_s)
     try:
-        sandbox = await connection.call(
-            lambda stubs: stubs.sandboxes.CreateSandbox,
-            request,
-            timeout_s if request.wait_for_quota else None,
+        sandbox = await sandboxes.create(
+            connection, request, timeout_s if request.wait_for_quota else None
         )
         on_create(sandbox.id)
         if request.wait_for_quota:
@@ -97,9 +97,7 @@ async def _undo_create(
         request.wait_for_quota = False
         request.wait_until = pb.WAIT_UNTIL_COMMITTED
         try:
-            created = await connection.call(
-                lambda stubs: stubs.sandboxes.CreateSandbox, request, CLEANUP_TIMEOUT_S
-            )
+            created = await sandboxes.create(connection, request, CLEANUP_TIMEOUT_S)
         except PrismError:
             return
         sandbox_id = created.id
@@ -115,10 +113,9 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
     region, _, name = check_text("name", name).rpartition("/")
     if region:
         connection = connection.in_region(validate_name(region, "region"))
-    request = pb.GetSandboxRequest(sandbox=name)
     # The server also matches a prefix, but the SDK needs an exact match.
     try:
-        sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        sandbox = await sandboxes.get(SandboxRef(connection, name))
     except AmbiguousError:
         raise NotFoundError(f"no sandbox {name!r}; several names or ids begin with it") from None
     if name not in (sandbox.id, sandbox.name):
@@ -139,9 +136,8 @@ async def start_again(connection: Connection, record: pb.Sandbox) -> pb.Sandbox:
     epoch = record.epoch
     stopped = pb.SANDBOX_STATE_STOPPED
     record = await wait_until(connection, record, stopped, is_enough=lambda it: it.epoch > epoch)
-    request = pb.StartSandboxRequest(sandbox=record.id)
     try:
-        record = await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
+        record = (await sandboxes.start(SandboxRef(connection, record.id))).record
     except WrongStateError:
         _, record = await find_sandbox(connection, record.id)
         if record.epoch == epoch:
@@ -153,9 +149,8 @@ async def delete_sandbox(
     connection: Connection, sandbox_id: str, timeout_s: float | None = None
 ) -> None:
     """Delete a sandbox at once, even if commands are running in it."""
-    request = pb.DeleteSandboxRequest(sandbox=sandbox_id, force=True)
     with suppress(NotFoundError):
-        await connection.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s)
+        await sandboxes.delete(SandboxRef(connection, sandbox_id), timeout_s=timeout_s)
 
 
 async def delete_quietly(connection: Connection, sandbox_id: str) -> None:
@@ -170,12 +165,9 @@ async def get_with_usage(connection: Connection, sandbox_id: str) -> pb.Sandbox:
     Raises:
         UnreachableError: The node has not answered within the connection's timeout.
     """
-    request = pb.GetSandboxRequest(sandbox=sandbox_id, with_usage=True)
     reconnection: Reconnection | None = None
     while True:
-        record: pb.Sandbox = await connection.call(
-            lambda stubs: stubs.sandboxes.GetSandbox, request
-        )
+        record = await sandboxes.get(SandboxRef(connection, sandbox_id), with_usage=True)
         is_alive = record.state == pb.SANDBOX_STATE_READY or is_moving(record)
         if record.HasField("usage") or not is_alive:
             return record

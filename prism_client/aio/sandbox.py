@@ -577,8 +577,7 @@ class AsyncSandbox(HintsMixin):
         Raises:
             WrongStateError: The sandbox has the image "host", which no other machine has.
         """
-        with self._reference.checking_recoveries():
-            return (await commit_sandbox(self._connection, self.id, image, changes)).digest
+        return (await commit_sandbox(self._reference, image, changes)).digest
 
     async def snapshot(
         self,
@@ -605,15 +604,9 @@ class AsyncSandbox(HintsMixin):
             AlreadyExistsError: There is a snapshot with this name.
             WrongStateError: `with_memory` is True, but the processes cannot be saved.
         """
-        with self._reference.checking_recoveries():
-            saved = await create_snapshot(
-                self._connection,
-                self.id,
-                name,
-                memory=with_memory,
-                ttl=ttl,
-                labels=labels,
-            )
+        saved = await create_snapshot(
+            self._reference, name, memory=with_memory, ttl=ttl, labels=labels
+        )
         if self._origin is not None and self._origin.name == saved.name:
             self._origin = None
         return AsyncSnapshot(saved.name, self._connection)
@@ -702,8 +695,7 @@ class AsyncSandbox(HintsMixin):
         """
         name = self._snapshot_name(snapshot)
         self._origin = None
-        with self._reference.checking_recoveries():
-            self._sandbox = await restore_sandbox(self._connection, self.id, name)
+        self._sandbox = await restore_sandbox(self._reference, name)
         return [*self._sandbox.lost_programs]
 
     def _snapshot_name(self, snapshot: str | int | SnapshotInfo | None) -> str:

@@ -7,6 +7,8 @@ from typing import Final, TypeVar
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_until
 from prism_client.ports import wakes
 from prism_contract.backoff import Backoff
@@ -63,11 +65,9 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
         return False
     try:
         if sandbox.state == PAUSED or sandbox.has_saved_memory:
-            resume = pb.ResumeSandboxRequest(sandbox=sandbox.id)
-            await connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, resume)
+            await sandboxes.resume(SandboxRef(connection, sandbox.id))
         elif sandbox.state == pb.SANDBOX_STATE_STOPPED:
-            start = pb.StartSandboxRequest(sandbox=sandbox.id)
-            await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, start)
+            await sandboxes.start(SandboxRef(connection, sandbox.id))
     except PrismError as error:
         # WRONG_STATE means that another request has already woken the sandbox.
         if error.reason != "WRONG_STATE":

@@ -29,10 +29,9 @@ def start_entrypoint(sandbox: Sandbox, command: Sequence[str], cwd: str) -> None
     if not (entrypoint := read_entrypoint(sandbox)):
         return
     argv = [*entrypoint, *command]
-    inner = sandbox._async
     process = sandbox.start_exec(argv, cwd=cwd)
     process.disconnect()
-    event_loop.run(wait_until_quiet(inner._connection, inner, argv))
+    event_loop.run(wait_until_quiet(sandbox._async, argv))
     if any(each.id == process.id and each.exit_code for each in sandbox.execs()):
         why = describe_failure(sandbox.attach(process.id).wait(output_limit=OUTPUT_LIMIT_BYTES))
         raise ClientError(f"the ENTRYPOINT of the image failed: {why}", reason="COMMAND_FAILED")

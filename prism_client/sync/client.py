@@ -1,20 +1,15 @@
 """A connection for code that calls the API itself and does not use asyncio, such as prismctl."""
 
-from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.links import Stubs
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.config import ClientConfig
-from prism_client.sync.event_loop import iterate, run
+from prism_client.sync.event_loop import run
 
-if TYPE_CHECKING:
-    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
-
-Request = TypeVar("Request")
 Response = TypeVar("Response")
 Arguments = ParamSpec("Arguments")
 #: A function of `prism_client.aio.operations` that takes a connection.
@@ -22,7 +17,7 @@ Operation = Callable[Concatenate[Connection, Arguments], Coroutine[Any, Any, Res
 
 
 class Client:
-    """Makes the calls of a `Connection` in the shared event loop, and waits for them.
+    """Runs operations with a `Connection` in the shared event loop, and waits for them.
 
     Args:
         config: The addresses and credentials of the cluster.
@@ -57,29 +52,3 @@ class Client:
     def sandbox(self, sandbox: sandbox_pb2.Sandbox | str) -> SandboxRef:
         """Return the reference for the operations on a sandbox."""
         return SandboxRef(self.connection, sandbox)
-
-    def call(
-        self,
-        method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
-        request: Request,
-        timeout_s: float | None = None,
-    ) -> Response:
-        """Make a call with retries, as `Connection.call` does."""
-        response: Response = run(self.connection.call(method, request, timeout_s))
-        return response
-
-    def pages(
-        self,
-        method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
-        request: Request,
-    ) -> Iterator[Response]:
-        """Yield all pages of a list."""
-        return iterate(self.connection.pages(method, request))
-
-    def stream(
-        self,
-        method: "Callable[[Stubs], UnaryStreamMultiCallable[Request, Response]]",
-        request: Request,
-    ) -> Iterator[Response]:
-        """Make a call with many responses and yield them, as `Connection.stream` does."""
-        return iterate(self.connection.stream(method, request))

@@ -15,6 +15,7 @@ from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
 from prism_client.aio.binds import MARK
+from prism_client.aio.operations import files
 from prism_contract.errors import NotFoundError, PrismError
 from prism_formats.archive.entry import END, Entry, Kind, encode
 
@@ -34,10 +35,9 @@ async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -
     try:
         if follows:
             return await box.follow(path)
-        info: pb.FileInfo = await box.call("StatFile", pb.StatFileRequest(path=path))
+        return await files.stat(box.reference, path)
     except NotFoundError:
         raise DockerError(404, f"Could not find the file {path} in container {container}") from None
-    return info
 
 
 @route("GET HEAD", "/containers/{}/archive")

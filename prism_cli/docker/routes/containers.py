@@ -19,7 +19,7 @@ from prism_cli.docker.settings import (
     read_restart_policy,
 )
 from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, parse_signal
-from prism_client.aio.operations import commands
+from prism_client.aio.operations import commands, sandboxes
 from prism_client.aio.sandbox import reference_of
 from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name
@@ -265,8 +265,7 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     if container.box is None and container.is_starting and limits.ByteSize():
         raise DockerError(409, f"container {container.id} is starting: update it afterwards")
     if container.box is not None and limits.ByteSize():
-        request = pb.UpdateSandboxRequest(limits=limits)
-        await container.box.call("UpdateSandbox", request)
+        await sandboxes.update(container.box.reference, pb.UpdateSandboxRequest(limits=limits))
     settings.spec.limits.MergeFrom(limits)
     if body.part("RestartPolicy").get("Name", ""):
         settings.restart_policy = policy
@@ -329,7 +328,7 @@ async def stats(engine: Engine, call: Call, name: str) -> None:
     async def measure(before: dict[str, Any]) -> dict[str, Any]:
         sandbox = pb.Sandbox()
         if container.box is not None and container.is_running:
-            sandbox = await container.box.call("GetSandbox", pb.GetSandboxRequest(with_usage=True))
+            sandbox = await sandboxes.get(container.box.reference, with_usage=True)
         return views.stats(container, sandbox.usage, before)
 
     async def send_all(latest: dict[str, Any]) -> None:

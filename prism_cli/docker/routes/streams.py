@@ -27,6 +27,7 @@ from prism_cli.docker.output import (
 from prism_cli.docker.settings import check_unread, to_variables
 from prism_cli.docker.state import EXIT_LOST
 from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
+from prism_client.aio.operations import commands
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_contract.numerals import is_integer, parse_integer
@@ -203,12 +204,12 @@ async def create_exec(engine: Engine, call: Call, name: str) -> None:
     has_input = body.get("AttachStdin", False)
     has_terminal = body.get("Tty", False)
     size = window(body.get("ConsoleSize", [0, 0]))
-    start = pb.ExecStart(
-        argv=argv,
+    start = commands.describe(
+        argv,
         env=to_variables(body.texts("Env")),
         cwd=body.get("WorkingDir", "") or config["WorkingDir"],
         user=body.get("User", "") or config["User"],
-        stdin=has_input or has_terminal,
+        stdin=has_input,
         terminal=size if has_terminal else None,
     )
     wanted = {STDOUT: body.get("AttachStdout", False), STDERR: body.get("AttachStderr", False)}
@@ -244,7 +245,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
     if execution.is_started:
         raise DockerError(409, f"exec command {key} has already run")
     if start.HasField("terminal") and body.has("ConsoleSize"):
-        start.terminal.CopyFrom(window(body.get("ConsoleSize", [0, 0])))
+        start.terminal.rows, start.terminal.columns = window(body.get("ConsoleSize", [0, 0]))
     has_terminal = body.get("Tty", False)
     is_detached = body.get("Detach", False)
     execution.is_started = True

@@ -10,6 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.binds import Bind, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compose.copies import find_unseen_change
 from prism_client.compose.model import ComposeError, Project, Service
@@ -59,8 +61,7 @@ class ServiceBinds:
 
     async def _resolve(self, target: str) -> str:
         """Return where a target leads, if the image has a symbolic link there."""
-        request = pb.StatFileRequest(sandbox=self._record.id, path=target)
-        info = await self._connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
+        info = await files.stat(SandboxRef(self._connection, self._record.id), target)
         linked = posixpath.normpath(posixpath.join(posixpath.dirname(target), info.link_target))
         return linked if info.link_target else target
 

@@ -6,11 +6,9 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from prism.image.v1 import image_pb2
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations import commands
+from prism_client.aio.operations import commands, sandboxes
+from prism_client.aio.operations.images import get_image
 from prism_client.aio.results import ExecTimeoutError, LeaseExpiredError, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.compose.model import Service
@@ -36,8 +34,7 @@ _QUIET_WAIT_MAX_S: Final = 10.0
 
 async def read_image(connection: Connection, image: str) -> dict[str, Any]:
     """Return the settings of an image, as the OCI image specification defines them."""
-    request = image_pb2.GetImageRequest(image=image)
-    found = await connection.call(lambda stubs: stubs.images.GetImage, request)
+    found = await get_image(connection, image)
     return dict(json.loads(found.config_json or "{}").get("config") or {})
 
 
@@ -98,9 +95,7 @@ async def wait_until_healthy(
         await asyncio.sleep(min(backoff.next_s(), max(interval_s, _FIRST_CHECK_DELAY_S)))
 
 
-async def wait_until_quiet(
-    connection: Connection, sandbox: AsyncSandbox, argv: Sequence[str]
-) -> None:
+async def wait_until_quiet(sandbox: AsyncSandbox, argv: Sequence[str]) -> None:
     """Give a command that has just started the time to prepare its service.
 
     Many tasks start a server and have no health check. They work in Docker only because Docker is
@@ -110,8 +105,7 @@ async def wait_until_quiet(
         return
 
     async def measure_s() -> float:
-        request = pb.GetSandboxRequest(sandbox=sandbox.id, with_usage=True)
-        record = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        record = await sandboxes.get(reference_of(sandbox), with_usage=True)
         return float(record.usage.cpu_time.ToNanoseconds() / 1e9)
 
     loop = asyncio.get_running_loop()

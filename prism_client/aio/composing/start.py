@@ -27,7 +27,9 @@ from prism_client.aio.composing.health import (
 from prism_client.aio.composing.restarts import with_restarts
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations import commands
 from prism_client.aio.operations.nodes import get_node
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.volumes import get_volume
 from prism_client.aio.options import (
     SandboxOptions,
@@ -35,7 +37,6 @@ from prism_client.aio.options import (
     start_timeout_s,
 )
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.streams.execs import ExecStream
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_client.containers.commands import merge_command
 from prism_client.options.table import BUILD_OPTIONS
@@ -323,7 +324,7 @@ class _Start:
                 f"services.{service.name}.healthcheck: is missing, and another service waits for it"
             )
         elif waits_for_quiet:
-            await wait_until_quiet(connection, sandbox, argv)
+            await wait_until_quiet(sandbox, argv)
 
     async def _wait_for(self, service: Service, name: str, condition: Condition) -> None:
         await self._started[name].wait()
@@ -344,24 +345,23 @@ class _Start:
         if not argv:
             return ""
         has_input = service.has_input or service.has_terminal
-        request = pb.ExecStart(
-            sandbox=sandbox.id,
-            argv=argv,
+        request = commands.describe(
+            argv,
             cwd=service.working_dir,
             user=service.user,
-            # A detached command has no input. Other commands also outlast their stream.
-            detach=not has_input,
-            # A sandbox needs no such command, so its loss with a node is no error.
-            restarts=only_keeps_alive(argv),
             stdin=has_input,
-            terminal=pb.WindowSize(rows=24, columns=80) if service.has_terminal else None,
+            terminal=(24, 80) if service.has_terminal else None,
             omit_from_logs=not service.is_logged,
         )
+        # A detached command has no input. Other commands also outlast their stream.
+        request.detach = not has_input
+        # A sandbox needs no such command, so its loss with a node is no error.
+        request.restarts = only_keeps_alive(argv)
         if service.restart.name != "no":
             request.listed_argv[:] = argv
             request.argv[:] = with_restarts(argv, service.restart, settings.get("Env") or ())
-        stream = ExecStream(self._connections[service.name], sandbox.id, request)
-        await stream.open()
+        reference = SandboxRef(self._connections[service.name], sandbox.id)
+        stream = await commands.open_stream(reference, request)
         stream.close()
         return stream.exec_id
 

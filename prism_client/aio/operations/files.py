@@ -134,6 +134,16 @@ def read_stream(
     return download(connection, lambda stubs: stubs.sandboxes.ReadFile, request, timeout_s)
 
 
+def read_archive(
+    sandbox: SandboxRef, path: str, name: str
+) -> AsyncGenerator[pb.ReadArchiveResponse, None]:
+    """Yield a tar archive of `path` under `name`, with owners, devices and privileged bits."""
+    request = pb.ReadArchiveRequest(
+        sandbox=sandbox.id, path=path.encode(), name=name.encode(), with_privileges=True
+    )
+    return download(sandbox.connection, lambda stubs: stubs.sandboxes.ReadArchive, request)
+
+
 async def write(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
     """Write a file whose directory exists. An interrupted write changes nothing, and is retried."""
     first = pb.WriteFileRequest(

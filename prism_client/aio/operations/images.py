@@ -8,7 +8,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.operations.timeouts import COPY_TIMEOUT_S, copy_timeout_s
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.operations.timeouts import copy_timeout_s
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.arguments import check_list, check_text, check_texts, positive_duration
@@ -175,30 +176,14 @@ async def _send_archive(
         call.cancel()
 
 
-async def commit_sandbox(
-    connection: Connection, sandbox: str, image: str, changes: Sequence[str] = ()
-) -> pb.Image:
-    """Make an image of the disk of a sandbox.
-
-    Args:
-        connection: The connection to the cluster.
-        sandbox: Id or name.
-        image: Reference for the image.
-        changes: Instructions of a Dockerfile that change its settings, such as `USER app`.
-
-    Raises:
-        RemoteError: The sandbox has no disk that can be used, or an argument is invalid.
-        UnreachableError: No control node accepts a connection.
-    """
+async def commit_sandbox(sandbox: SandboxRef, image: str, changes: Sequence[str] = ()) -> pb.Image:
+    """Make an image of the disk of a sandbox. `changes` are instructions such as `USER app`."""
     check_list("changes", changes)
     request = pb.CommitSandboxRequest(
-        sandbox=sandbox, image=check_text("image", image), changes=changes
+        sandbox=sandbox.id, image=check_text("image", image), changes=changes
     )
-    # A retry creates the same image again, so it is safe.
-    committed: pb.Image = await connection.call(
-        lambda stubs: stubs.images.CommitSandbox, request, _TRANSFER_TIMEOUT_S
-    )
-    return committed
+    with sandbox.checking_recoveries():
+        return await commit_disk(sandbox.connection, request)
 
 
 async def commit_disk(connection: Connection, request: pb.CommitSandboxRequest) -> pb.Image:
@@ -245,8 +230,7 @@ async def push_image(
 
 
 async def create_snapshot(
-    connection: Connection,
-    sandbox: str,
+    sandbox: SandboxRef,
     name: str = "",
     *,
     request_id: str = "",
@@ -257,8 +241,7 @@ async def create_snapshot(
     """Save the disk of a sandbox.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: Id or exact name of the sandbox.
+        sandbox: The sandbox.
         name: Name of the snapshot. If empty, the cluster chooses one.
         request_id: The user's idempotency key, if there is one.
         memory: Also checkpoint the running processes. None means: if that is possible.
@@ -266,7 +249,7 @@ async def create_snapshot(
         labels: Labels of the snapshot.
     """
     request = snapshot_pb2.CreateSnapshotRequest(
-        sandbox=sandbox,
+        sandbox=sandbox.id,
         name=check_text("name", name),
         request_id=request_id,
         without_memory=memory is False,
@@ -274,25 +257,17 @@ async def create_snapshot(
         ttl=positive_duration("ttl", ttl),
         labels=check_texts("labels", labels),
     )
-    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
-    snapshot: snapshot_pb2.Snapshot = await connection.call(
-        lambda stubs: stubs.snapshots.CreateSnapshot, request, timeout_s
-    )
-    return snapshot
+    with sandbox.checking_recoveries():
+        return await save_snapshot(sandbox.connection, request)
 
 
-async def restore_sandbox(
-    connection: Connection, sandbox: str, snapshot: str
-) -> sandbox_pb2.Sandbox:
+async def restore_sandbox(sandbox: SandboxRef, snapshot: str) -> sandbox_pb2.Sandbox:
     """Give a sandbox the files of a snapshot, and return it when it runs again."""
     request = sandbox_pb2.RestoreSandboxRequest(
-        sandbox=sandbox, snapshot=check_text("snapshot", snapshot)
+        sandbox=sandbox.id, snapshot=check_text("snapshot", snapshot)
     )
-    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
-    restored: sandbox_pb2.Sandbox = await connection.call(
-        lambda stubs: stubs.sandboxes.RestoreSandbox, request, timeout_s
-    )
-    return restored
+    timeout_s = copy_timeout_s(sandbox.connection)
+    return await sandbox.use(lambda stubs: stubs.sandboxes.RestoreSandbox, request, timeout_s)
 
 
 async def save_snapshot(

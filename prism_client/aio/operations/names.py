@@ -14,6 +14,8 @@ from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.image_names import short_name
 from prism_contract.limits import PAGE_SIZE_MAX
 
@@ -77,16 +79,13 @@ async def first_names(connection: Connection, kind: str) -> list[str]:
 
 async def exec_ids(connection: Connection, sandbox: str) -> list[str]:
     """Return the ids of the commands of a sandbox."""
-    request = sandbox_pb2.ListExecsRequest(sandbox=sandbox)
-    answer = await connection.call(lambda stubs: stubs.sandboxes.ListExecs, request)
+    answer = await commands.list_all(SandboxRef(connection, sandbox))
     return [each.exec_id for each in answer.execs]
 
 
 async def file_names(connection: Connection, sandbox: str, directory: str) -> list[str]:
     """Return the names in a directory of a sandbox. Those of directories end with a slash."""
-    request = sandbox_pb2.ListFilesRequest(sandbox=sandbox, path=directory)
-    answer = await connection.call(lambda stubs: stubs.sandboxes.ListFiles, request)
     return [
         each.path.rpartition("/")[2] + ("/" if each.type == sandbox_pb2.FILE_TYPE_DIRECTORY else "")
-        for each in answer.files
+        for each in await files.list_directory(SandboxRef(connection, sandbox), directory)
     ]

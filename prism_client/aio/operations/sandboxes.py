@@ -121,10 +121,11 @@ async def start(sandbox: SandboxRef) -> Transition:
     return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
 
 
-async def create(connection: Connection, request: pb.CreateSandboxRequest) -> pb.Sandbox:
+async def create(
+    connection: Connection, request: pb.CreateSandboxRequest, timeout_s: float | None = None
+) -> pb.Sandbox:
     """Create a sandbox, and return it as it was committed, usually PENDING or SCHEDULED."""
-    record: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
-    return record
+    return await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request, timeout_s)
 
 
 async def measure(
