@@ -16,6 +16,8 @@ from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import READY, condition_of, is_moving, wait_until
 from prism_client.config import ClientConfig
 from prism_client.failures import Deadline
@@ -190,8 +192,7 @@ class Cluster:
         Raises:
             PrismError: No control node responds.
         """
-        request = pb.ListSandboxesRequest(page_size=1, consistency=pb.CONSISTENCY_STALE)
-        await self.own.call(lambda stubs: stubs.sandboxes.ListSandboxes, request, _READY_TIMEOUT_S)
+        await sandboxes.probe(self.own, _READY_TIMEOUT_S)
 
     async def keep_contact(self) -> None:
         """Stay connected until cancelled, so that an idle gateway learns of new control nodes."""
@@ -271,6 +272,15 @@ def split_public_id(text: str) -> tuple[str, str]:
     return found[1] or "", found[2]
 
 
+def for_client(connection: Connection, sandbox: pb.Sandbox) -> SandboxRef:
+    """Return the reference for calls that the gateway makes on behalf of a client.
+
+    It has the region, but not the record. Clients share the gateway's connections, so a connection
+    cannot know which recoveries a client has seen. Only the client's own header can say that.
+    """
+    return SandboxRef(connection.to(sandbox), sandbox.id)
+
+
 async def get_sandbox(
     connection: Connection, sandbox_id: str, *, with_usage: bool = False
 ) -> pb.Sandbox:
@@ -285,8 +295,7 @@ async def get_sandbox(
         NotFoundError: There is no such sandbox, or it has ended.
     """
     sandbox_id = split_public_id(sandbox_id)[1]
-    request = pb.GetSandboxRequest(sandbox=sandbox_id, with_usage=with_usage)
-    sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    sandbox = await sandboxes.get(SandboxRef(connection, sandbox_id), with_usage=with_usage)
     if sandbox.id != sandbox_id:
         raise _not_found(sandbox_id)
     if sandbox.state in _GONE:

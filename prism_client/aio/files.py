@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from functools import partial
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
 from prism_client.aio.copying import (
     DOWNLOAD_LIMIT_BYTES,
     READ_LIMIT_BYTES,
@@ -14,7 +12,7 @@ from prism_client.aio.copying import (
     CopyResult,
     run_copy,
 )
-from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
+from prism_client.aio.file_watch import AsyncFileWatch
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import files
@@ -76,15 +74,7 @@ class AsyncFiles(HintsMixin):
                 gets 0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
-        with self._sandbox.checking_recoveries():
-            try:
-                await files.write(self._sandbox, path, contents, mode=mode or 0)
-            except NotFoundError:
-                parent = path.rstrip("/").rpartition("/")[0]
-                if not parent:
-                    raise
-                await self.make_directory(parent)
-                await files.write(self._sandbox, path, contents, mode=mode or 0)
+        await files.write_with_parents(self._sandbox, path, contents, mode=mode or 0)
 
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names.
@@ -135,14 +125,7 @@ class AsyncFiles(HintsMixin):
         if not check_text("path", path).startswith("/"):
             # The "overflow" event of this client must have an absolute path too.
             path = (await self.stat(path)).path
-        request = pb.WatchFilesRequest(sandbox=self._sandbox.id, path=path, recursive=recursive)
-        stream = FileEventStream(self._sandbox.connection, request)
-        try:
-            await stream.receive()
-        except BaseException:
-            await stream.close()
-            raise
-        return AsyncFileWatch(stream)
+        return AsyncFileWatch(await files.open_watch(self._sandbox, path, recursive=recursive))
 
     async def upload(
         self, source: str | os.PathLike[str], path: str, *, check: bool = True

@@ -4,9 +4,10 @@ import time
 from typing import Final
 
 from cachetools import LRUCache
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import NotFoundError, PrismError
 from prism_gateway.cluster import SharedCalls, check_id
 from prism_gateway.e2b.access import Access
@@ -70,9 +71,8 @@ class SandboxGuard:
         """Return the record of a sandbox, and the monotonic time at which it was requested."""
         check_id(sandbox_id)
         now_s = time.monotonic()
-        request = pb.GetSandboxRequest(sandbox=sandbox_id)
         try:
-            sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+            sandbox = await sandboxes.get(SandboxRef(connection, sandbox_id))
         except PrismError as error:
             if error.reason != NotFoundError.reason or await self._keys.valid() == ANYBODY:
                 raise

@@ -20,9 +20,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.options import to_duration
 from prism_client.aio.regions import RegionWatch, set_region
-from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_and_watch
 from prism_contract.errors import (
     PrismError,
@@ -30,7 +30,7 @@ from prism_contract.errors import (
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import NO_WAKE
 from prism_contract.reasons import has_trait
-from prism_gateway.cluster import Cluster, get_sandbox, public_id
+from prism_gateway.cluster import Cluster, for_client, get_sandbox, public_id
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.records import (
     PAUSED_AT_TIMEOUT,
@@ -106,7 +106,8 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
             sandbox.state != pb.SANDBOX_STATE_READY and pause_time > start - _CLOCK_SKEW_TOLERANCE
         )
     if not is_retained:
-        await AsyncSandbox(connection, sandbox).update(labels=label)
+        changes = pb.UpdateSandboxRequest(labels=label)
+        await sandboxes.update(for_client(connection, sandbox), changes)
         return
     end = pause_time + timedelta(seconds=retention_s) if retention_s else None
     await _set_expiration(connection, sandbox, end, label)
@@ -126,7 +127,7 @@ async def _retain(connection: Connection, sandbox: pb.Sandbox) -> None:
 
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
     """Pause a sandbox. It stays until it is killed, or until its retention period has passed."""
-    handle = AsyncSandbox(connection, sandbox)
+    reference = for_client(connection, sandbox)
     # Change the TTL before the pause, because it may be about to end. If the sandbox pauses at its
     # timeout, its TTL is long enough, and `Pauser` would undo an earlier change.
     record = read_record(sandbox.spec.labels)
@@ -136,10 +137,14 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
     to_disk = keeps_memory and sandbox.can_save_memory
     if to_disk and not record.wakes:
         # As in E2B, only `connect` may resume the sandbox.
-        await handle.update(labels=dict([NO_WAKE]))
+        await sandboxes.update(reference, pb.UpdateSandboxRequest(labels=dict([NO_WAKE])))
     try:
-        # Without its memory, a paused sandbox is a stopped one: only its files remain.
-        await (handle.pause(to_disk=to_disk) if keeps_memory else handle.stop())
+        if keeps_memory:
+            transition = await sandboxes.pause(reference, to_disk=to_disk)
+        else:
+            # Without its memory, a paused sandbox is a stopped one: only its files remain.
+            transition = await sandboxes.stop(reference)
+        await transition.wait()
     except PrismError as error:
         has_failed = has_trait(error.reason, "no_pause")
         if has_failed and not pauses_at_timeout:
@@ -184,11 +189,8 @@ async def _set_expiration(
     """Set the labels and the expiry time, and return the sandbox. An `end` of None means never."""
 
     async def update(ttl_s: float | None) -> pb.Sandbox:
-        request = pb.UpdateSandboxRequest(sandbox=sandbox.id, ttl=to_duration(ttl_s), labels=labels)
-        updated: pb.Sandbox = await connection.call(
-            lambda stubs: stubs.sandboxes.UpdateSandbox, request
-        )
-        return updated
+        changes = pb.UpdateSandboxRequest(ttl=to_duration(ttl_s), labels=labels)
+        return await sandboxes.update(for_client(connection, sandbox), changes)
 
     if end is not None:
         left_s = (end - datetime.now(UTC)).total_seconds()
@@ -268,9 +270,9 @@ class Pauser:
                 ):
                     if not isinstance(found, pb.Sandbox):
                         self._forget(region.name)
-                    sandboxes = [found] if isinstance(found, pb.Sandbox) else found or []
-                    set_region(sandboxes, region)
-                    for sandbox in sandboxes:
+                    listed = [found] if isinstance(found, pb.Sandbox) else found or []
+                    set_region(listed, region)
+                    for sandbox in listed:
                         self._schedule(sandbox)
             except PrismError:
                 pass

@@ -5,12 +5,8 @@ import tarfile
 import time
 from typing import Final
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
-
-from prism_client.aio.connection import Connection
-from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations import files
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.streams import archives
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import KIB
 from prism_contract.numerals import is_integer, parse_integer
@@ -26,17 +22,16 @@ LOCKED: Final = "*"
 SUDOERS: Final = f"{USER} ALL=(ALL:ALL) NOPASSWD: ALL"
 
 
-async def add_user(connection: Connection, sandbox_id: str) -> None:
+async def add_user(sandbox: SandboxRef) -> None:
     """Add `user` and its home directory to a new sandbox, unless its image has them."""
-    files = AsyncFiles(SandboxRef(connection, sandbox_id))
-    users = await _read(files, "/etc/passwd")
+    users = await _read(sandbox, "/etc/passwd")
     if account := next((fields for fields in _lines(users) if fields[0] == USER), None):
         # `useradd` creates no home directory by default, but commands begin there.
         ids = [parse_integer(each) for each in account[2:4] if is_integer(each)]
-        if len(ids) == 2 and not await files.exists(HOME):
-            await _write_archive(connection, sandbox_id, _make_archive(ids[0], ids[1], {}))
+        if len(ids) == 2 and await files.find(sandbox, HOME) is None:
+            await _write_archive(sandbox, _make_archive(ids[0], ids[1], {}))
         return
-    groups = await _read(files, "/etc/group")
+    groups = await _read(sandbox, "/etc/group")
     used = {fields[2] for text in (users, groups) for fields in _lines(text) if len(fields) > 2}
     number = next(each for each in _IDS if str(each) not in used)
     passwd = f"{_with_newline(users)}{USER}:{LOCKED}:{number}:{number}::{HOME}:/bin/bash\n"
@@ -46,7 +41,7 @@ async def add_user(connection: Connection, sandbox_id: str) -> None:
         "etc/group": (group, 0o644),
         f"etc/sudoers.d/{USER}": (f"{SUDOERS}\n", 0o440),
     }
-    await _write_archive(connection, sandbox_id, _make_archive(number, number, files_of_etc))
+    await _write_archive(sandbox, _make_archive(number, number, files_of_etc))
 
 
 def _lines(text: str) -> list[list[str]]:
@@ -58,9 +53,9 @@ def _with_newline(text: str) -> str:
     return text if text.endswith("\n") or not text else f"{text}\n"
 
 
-async def _read(files: AsyncFiles, path: str) -> str:
+async def _read(sandbox: SandboxRef, path: str) -> str:
     try:
-        content = await files.read_bytes(path, limit=_FILE_BYTES_MAX)
+        content = await files.read(sandbox, path, _FILE_BYTES_MAX)
     except NotFoundError as error:
         if error.reason != "FILE_NOT_FOUND":
             raise
@@ -68,17 +63,17 @@ async def _read(files: AsyncFiles, path: str) -> str:
     return content.decode(errors="surrogateescape")
 
 
-def _make_archive(user_id: int, group_id: int, files: dict[str, tuple[str, int]]) -> bytes:
+def _make_archive(user_id: int, group_id: int, texts: dict[str, tuple[str, int]]) -> bytes:
     """Return a tar archive with the home directory of the user, and with files.
 
     Args:
         user_id: Id of the user.
         group_id: Id of its group.
-        files: The contents and the permissions of the files, by their names.
+        texts: The contents and the permissions of the files, by their names.
     """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as archive:
-        for name, (text, mode) in files.items():
+        for name, (text, mode) in texts.items():
             content = text.encode(errors="surrogateescape")
             entry = tarfile.TarInfo(name)
             entry.size = len(content)
@@ -95,8 +90,7 @@ def _make_archive(user_id: int, group_id: int, files: dict[str, tuple[str, int]]
     return buffer.getvalue()
 
 
-async def _write_archive(connection: Connection, sandbox_id: str, archive: bytes) -> None:
-    first = pb.WriteArchiveRequest(sandbox=sandbox_id, path=b"/", keep_owners=True, data=archive)
-    written = await archives.send(connection, first, iter(()), lambda _: None)
+async def _write_archive(sandbox: SandboxRef, archive: bytes) -> None:
+    written = await files.extract(sandbox, archive)
     if written.problems:
         raise PrismError(f"cannot add a user: {written.problems[0].message}")

@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import NotFoundError
 from prism_daemon_base import tickets
 from prism_daemon_base.tokens import is_token
@@ -88,9 +90,8 @@ async def replace_name(cluster: Cluster, scope: Scope, target: SandboxPort) -> S
             f"{name} is not the id of a sandbox: open the URL that `prismctl sandbox url {name} "
             f"{target.port}` prints{hint}",
         )
-    request = pb.GetSandboxRequest(sandbox=name)
     try:
-        found = await cluster.connect(token).call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        found = await sandboxes.get(SandboxRef(cluster.connect(token), name))
     except NotFoundError:
         found = pb.Sandbox()
     if found.name != name:  # the cluster also accepts the beginning of a name

@@ -14,10 +14,10 @@ import msgspec
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox, delete_quietly
-from prism_client.aio.operations import commands
+from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.backoff import Backoff
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
@@ -197,16 +197,19 @@ class Run:
         options = cast("SandboxOptions", {**_OPTIONS, **self._language.options})
         if self._memory_bytes:
             options["memory"] = max(self._memory_bytes, MEMORY_BYTES_MIN)
-        created = await create_sandbox(self._connection, self._language.image, options)
-        sandbox = AsyncSandbox(*created)
+        connection, record, _ = await create_sandbox(
+            self._connection, self._language.image, options
+        )
+        # No other caller uses this sandbox, so the gateway itself tracks its recoveries.
+        sandbox = SandboxRef(connection, record)
         try:
             await self._prepare(sandbox)
             self._starts += 1
             return await self._run(sandbox)
         finally:
-            await delete_quietly(self._connection.to(created[1]), sandbox.id)
+            await delete_quietly(sandbox.connection, sandbox.id)
 
-    async def _prepare(self, sandbox: AsyncSandbox) -> None:
+    async def _prepare(self, sandbox: SandboxRef) -> None:
         """Check the tools before the program can remove them, and write the files."""
         language = self._language
         request = self._request
@@ -214,21 +217,19 @@ class Run:
         # A relative path names a file of the request or of the compiler, which does not exist yet.
         tools = (it for it in programs if it.startswith("/") or "/" not in it)
         script = _PREPARE + language.setup
-        result = await commands.run(
-            reference_of(sandbox), ["sh", "-c", script, "sh", *tools], helper=True
-        )
+        result = await commands.run(sandbox, ["sh", "-c", script, "sh", *tools], helper=True)
         if result.signal:
             raise PrismError(describe_failure(result))
         if result.exit_code:
             text = f"the image {language.image} cannot run {request.language}"
             raise RefusedError(422, f"{text}: {describe_failure(result)}")
         if request.stdin:
-            await sandbox.files.write(_STDIN, request.stdin)
+            await files.write(sandbox, _STDIN, request.stdin.encode())
         for name, data in {**request.files, language.file: request.code.encode()}.items():
             if data is not None:
-                await sandbox.files.write(posixpath.join(_DIRECTORY, name), data)
+                await files.write_with_parents(sandbox, posixpath.join(_DIRECTORY, name), data)
 
-    async def _run(self, sandbox: AsyncSandbox) -> Response:
+    async def _run(self, sandbox: SandboxRef) -> Response:
         language = self._language
         request = self._request
         response = Response("Failed", executor_pod_name=sandbox.id)
@@ -243,7 +244,7 @@ class Run:
         await self._fetch(sandbox, response)
         return response
 
-    async def _run_program(self, sandbox: AsyncSandbox, response: Response) -> CommandResult:
+    async def _run_program(self, sandbox: SandboxRef, response: Response) -> CommandResult:
         """Run the program. If it may have crashed for lack of stack, the next attempt has more."""
         argv = self._language.run
         is_extended = self._needs_stack and await stack.build_library(sandbox)
@@ -262,7 +263,7 @@ class Run:
 
     async def _exec(
         self,
-        sandbox: AsyncSandbox,
+        sandbox: SandboxRef,
         argv: Sequence[str],
         cpu_s: float,
         stdin: str,
@@ -274,7 +275,7 @@ class Run:
         began_s = time.monotonic()
         try:
             result = await commands.run(
-                reference_of(sandbox),
+                sandbox,
                 ["sh", "-c", f'{limit} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
                 cpu_time=cpu_s,
                 timeout=self._timeout_s(cpu_s),
@@ -323,13 +324,13 @@ class Run:
             texts.append(("[truncated]\n" if is_cut else "") + data.decode(errors="replace"))
         return texts
 
-    async def _fetch(self, sandbox: AsyncSandbox, response: Response) -> None:
+    async def _fetch(self, sandbox: SandboxRef, response: Response) -> None:
         """Add the requested files, except those that the program has not made, or too large."""
         for name in dict.fromkeys(self._request.fetch_files):
             path = posixpath.join(_DIRECTORY, name)
             left = self._output_limit - sum(map(len, response.files.values()))
             try:
-                response.files[name] = await sandbox.files.read_bytes(path, limit=left)
+                response.files[name] = await files.read(sandbox, path, left)
             except PrismError as error:
                 if error.origin != "sandbox":
                     raise

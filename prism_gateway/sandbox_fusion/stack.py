@@ -6,8 +6,9 @@ addresses below free, so a preloaded library can map the rest.
 
 from typing import Final
 
-from prism_client.aio.operations import commands
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.operations import commands, sandboxes
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.watching import wait_for_start
 from prism_contract.limits import MIB
 
 #: The largest stack that gVisor maps.
@@ -44,14 +45,16 @@ __attribute__((constructor)) static void extend_stack(void)
 """
 
 
-async def is_smaller(sandbox: AsyncSandbox, limit_bytes: int) -> bool:
+async def is_smaller(sandbox: SandboxRef, limit_bytes: int) -> bool:
     """Return whether the programs of a sandbox get less stack than their limit."""
-    return limit_bytes > _GVISOR_BYTES_MAX and (await sandbox.info()).runtime == "gvisor"
+    if limit_bytes <= _GVISOR_BYTES_MAX:
+        return False
+    # The node runs commands before it has reported the start, and with it the runtime.
+    record = await wait_for_start(sandbox.connection, await sandboxes.get(sandbox))
+    return record.runtime == "gvisor"
 
 
-async def build_library(sandbox: AsyncSandbox) -> bool:
+async def build_library(sandbox: SandboxRef) -> bool:
     """Create `LIBRARY`. Return False if the image cannot compile C."""
     command = f"cc -shared -fPIC -x c - -o {LIBRARY}"
-    return (
-        await commands.run(reference_of(sandbox), command, input=_SOURCE, helper=True)
-    ).exit_code == 0
+    return (await commands.run(sandbox, command, input=_SOURCE, helper=True)).exit_code == 0

@@ -14,6 +14,7 @@ from prism_cli.docker.routes import streams
 from prism_cli.ssh.session import CommandSession
 from prism_client import AsyncPrism, AsyncSandbox, ClusterFaultError, PrismError
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.mcp import create_server, expose_at_gateway
@@ -21,6 +22,7 @@ from prism_client.integrations.mcp.tools import Tools
 from prism_contract.causes import Condition
 from prism_contract.errors import SandboxGoneError
 from prism_gateway.e2b.envd import processes
+from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.rest.calls import Call
 from prism_gateway.rest.routes import read_routes
 from prism_gateway.rest.sockets import SocketCall
@@ -111,8 +113,7 @@ async def rest_socket(it: Spoiled) -> object:
 
 
 async def e2b(it: Spoiled) -> object:
-    resolve = AsyncMock(return_value="/")
-    call = Mock(connection=it.connection, sandbox="web", user="", timeout_s=None, resolve=resolve)
+    call = SandboxCall(SandboxRef(it.connection, "web"), user="")
     return [each async for each in processes.start(call, {"process": {"cmd": "work"}})]
 
 

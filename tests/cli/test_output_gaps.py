@@ -16,10 +16,12 @@ from prism_cli.docker.container import Container
 from prism_cli.docker.routes import streams
 from prism_cli.ssh.session import CommandSession
 from prism_client import AsyncPrism, AsyncSandbox, OutputLostError, Prism, PrismError
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.integrations.mcp import expose_at_gateway
 from prism_client.integrations.mcp.tools import Tools
 from prism_gateway.e2b.envd import processes
+from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import get_bytes
 from prism_gateway.rest.calls import Call
 from prism_gateway.rest.routes import read_routes
@@ -77,8 +79,7 @@ async def sync_sdk(it: Reader) -> None:
 
 
 async def e2b(it: Reader, **fields: object) -> None:
-    resolve = AsyncMock(return_value="/")
-    call = Mock(connection=it.connection, sandbox="web", user="", timeout_s=None, resolve=resolve)
+    call = SandboxCall(SandboxRef(it.connection, "web"), user="")
     async for message in processes.start(call, {"process": {"cmd": "work"}, **fields}):
         for name in (data := message["event"].get("data", {})):
             it.show(get_bytes(data, name))

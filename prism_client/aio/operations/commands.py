@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, TypedDict
 
+from google.protobuf.empty_pb2 import Empty
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
@@ -26,8 +27,10 @@ from prism_client.aio.results import (
     describe_failure,
 )
 from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.streams.requests import RequestStream
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import CHUNK_BYTES_MAX
 
 OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
@@ -191,16 +194,9 @@ async def run(
 
 async def attach(sandbox: SandboxRef, exec_id: str, *, after: int = 0) -> AsyncExec:
     """Attach to a command, and skip the first `after` bytes of its output."""
-    stream = ExecStream(
-        sandbox.connection,
-        sandbox.id,
-        exec_id=check_text("exec_id", exec_id),
-        after_sequence=after,
-        skips_unread=True,
-        is_reading=False,
-        checks_exit=False,
+    stream = await attach_stream(
+        sandbox, exec_id, after, skips_unread=True, is_reading=False, checks_exit=False
     )
-    await stream.open()
     return AsyncExec(sandbox.connection, sandbox.id, stream)
 
 
@@ -229,3 +225,57 @@ async def kill(
         sandbox=sandbox.id, exec_id=exec_id, signal=signal, first_process_only=first_process_only
     )
     await sandbox.call(lambda stubs: stubs.sandboxes.KillExec, request, timeout_s)
+
+
+async def attach_stream(
+    sandbox: SandboxRef, exec_id: str, after: int = 0, **options: Any
+) -> ExecStream:
+    """Like `attach`, but return the stream. `options` are for `ExecStream`."""
+    exec_id = check_text("exec_id", exec_id)
+    stream = ExecStream(
+        sandbox.connection, sandbox.id, exec_id=exec_id, after_sequence=after, **options
+    )
+    await stream.open()
+    return stream
+
+
+async def send_input(
+    sandbox: SandboxRef,
+    exec_id: str,
+    data: bytes = b"",
+    *,
+    ends: bool = False,
+    terminal: tuple[int, int] | None = None,
+) -> None:
+    """Send data, the end of the input, or new rows and columns to a command, and read no output.
+
+    Return when the command has received them. There is no retry, because a part of the input could
+    arrive twice.
+
+    Raises:
+        RemoteError: The command has ended, or the connection broke.
+        UnreachableError: No control node accepts a connection.
+    """
+    requests = [
+        pb.AttachExecRequest(stdin=data[begin : begin + CHUNK_BYTES_MAX])
+        for begin in range(0, len(data), CHUNK_BYTES_MAX)
+    ]
+    if ends:
+        requests.append(pb.AttachExecRequest(stdin_eof=Empty()))
+    if terminal is not None:
+        size = pb.WindowSize(rows=terminal[0], columns=terminal[1])
+        requests.append(pb.AttachExecRequest(resize=size))
+    start = pb.AttachStart(sandbox=sandbox.id, exec_id=exec_id, input_only=True)
+    first = pb.AttachExecRequest(start=start)
+    stream = await RequestStream.open(
+        sandbox.connection, lambda stubs: stubs.sandboxes.AttachExec, first
+    )
+    try:
+        for request in requests:
+            if not await stream.write(request):
+                return  # the command has ended
+        await stream.end()
+        while await stream.read() is not None:
+            pass
+    finally:
+        stream.cancel()

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import AsyncGenerator, AsyncIterable
+from typing import TYPE_CHECKING
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -15,10 +16,13 @@ from prism_client.aio.options import check_text
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import UnreachableError
-from prism_contract.errors import PrismError
+from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
+
+if TYPE_CHECKING:
+    from prism_client.aio.file_watch import FileEventStream
 
 
 async def stat(
@@ -193,3 +197,41 @@ async def _finish(sandbox: SandboxRef, stream: RequestStream) -> pb.FileInfo:
     written: pb.FileInfo = await stream.finish()
     sandbox.connection.note_durable_step(sandbox.id, written.durable_step)
     return written
+
+
+async def write_with_parents(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
+    """Like `write`, but create missing parent directories."""
+    with sandbox.checking_recoveries():
+        try:
+            await write(sandbox, path, data, mode=mode)
+        except NotFoundError:
+            parent = path.rstrip("/").rpartition("/")[0]
+            if not parent:
+                raise
+            await make_directory(sandbox, parent)
+            await write(sandbox, path, data, mode=mode)
+
+
+async def extract(sandbox: SandboxRef, archive: bytes) -> pb.WriteArchiveResponse:
+    """Unpack a tar archive that fits into one message in the root directory, with its owners."""
+    from prism_client.aio.streams import archives  # it would slow down the start of `prismctl`
+
+    first = pb.WriteArchiveRequest(sandbox=sandbox.id, path=b"/", keep_owners=True, data=archive)
+    with sandbox.checking_recoveries():
+        return await archives.send(sandbox.connection, first, iter(()), lambda _: None)
+
+
+async def open_watch(sandbox: SandboxRef, path: str, *, recursive: bool) -> "FileEventStream":
+    """Watch the directory at an absolute path. Return when the watch is active."""
+    from prism_client.aio import file_watch  # it would slow down the start of `prismctl`
+
+    request = pb.WatchFilesRequest(
+        sandbox=sandbox.id, path=check_text("path", path), recursive=recursive
+    )
+    stream = file_watch.FileEventStream(sandbox.connection, request)
+    try:
+        await stream.receive()
+    except BaseException:
+        await stream.close()
+        raise
+    return stream

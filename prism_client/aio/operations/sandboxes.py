@@ -104,3 +104,9 @@ async def start(sandbox: SandboxRef) -> Transition:
     request = pb.StartSandboxRequest(sandbox=sandbox.id)
     record = await sandbox.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
     return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
+
+
+async def probe(connection: Connection, timeout_s: float) -> None:
+    """Check that a control node serves calls for sandboxes. That needs no leader."""
+    request = pb.ListSandboxesRequest(page_size=1, consistency=pb.CONSISTENCY_STALE)
+    await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s)

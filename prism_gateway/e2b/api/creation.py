@@ -12,9 +12,9 @@ from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import get_snapshot, new_request
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import list_regions
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import SNAPSHOT
@@ -22,6 +22,7 @@ from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_contract.reasons import has_trait
 from prism_contract.regions import HERE, is_region_pattern, matches, validate_patterns
+from prism_gateway.cluster import for_client
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.api.shapes import TEMPLATE_DEFAULT
 from prism_gateway.e2b.fields import (
@@ -164,10 +165,11 @@ async def _set_up(
     prepared: str,
 ) -> None:
     """Add E2B's user, start the template's program, and save the checkpoint `prepared`, if any."""
-    await add_user(connection, sandbox.id)
+    reference = for_client(connection, sandbox)
+    await add_user(reference)
     if volumes:
-        await _give_to_user(connection, sandbox, volumes)
-    await program.start(connection, AsyncSandbox(connection, sandbox))
+        await _give_to_user(reference, volumes)
+    await program.start(reference)
     if prepared:
         await prepare(connection, program, sandbox, prepared)
 
@@ -293,18 +295,11 @@ async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> di
     return paths
 
 
-async def _give_to_user(
-    connection: Connection, sandbox: pb.Sandbox, directories: Iterable[str]
-) -> None:
+async def _give_to_user(sandbox: SandboxRef, directories: Iterable[str]) -> None:
     """Let the user write to the volumes that are new. They belong to root."""
     command = 'for each do [ "$(stat -c %u%a "$each")" != 0755 ] || chown "$0:" "$each"; done'
-    await commands.run(
-        reference_of(AsyncSandbox(connection, sandbox)),
-        ["/bin/sh", "-c", command, USER, *directories],
-        user="root",
-        check=True,
-        helper=True,
-    )
+    argv = ["/bin/sh", "-c", command, USER, *directories]
+    await commands.run(sandbox, argv, user="root", check=True, helper=True)
 
 
 def _get_timeout(fields: Mapping[str, Any]) -> int:

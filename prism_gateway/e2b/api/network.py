@@ -7,8 +7,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import spec_texts
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
 from prism_contract.egress import NAMES_MAX, RULES_MAX
 from prism_contract.errors import InvalidArgumentError
+from prism_gateway.cluster import for_client
 from prism_gateway.e2b.fields import get_flag, get_list
 from prism_gateway.e2b.settings import EVERYWHERE
 
@@ -77,8 +79,5 @@ async def change_network(
     has_network = sandbox.spec.network.mode == pb.NETWORK_MODE_EGRESS
     if not has_network and (network is None or not (network.allow or network.allow_dns)):
         return
-    request = pb.UpdateSandboxRequest(
-        sandbox=sandbox.id,
-        network=network or spec_texts.parse_rules(()),
-    )
-    await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+    changes = pb.UpdateSandboxRequest(network=network or spec_texts.parse_rules(()))
+    await sandboxes.update(for_client(connection, sandbox), changes)

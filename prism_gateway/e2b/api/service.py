@@ -16,7 +16,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.watching import condition_of, wait_until
+from prism_client.aio.watching import condition_of, wait_for_start, wait_until
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
@@ -294,17 +294,16 @@ class SandboxApi:
         except PrismError as error:
             return JSONResponse([_fork_failure(error)] * count, 201)
         body = []
-        for fork in (AsyncSandbox(regional, each) for each in forks):
+        for fork in forks:
             try:
-                # This waits until the fork has started.
-                await fork.info()
+                await wait_for_start(regional, fork)
                 started = await get_sandbox(connection, fork.id)
                 body.append({"sandbox": await describe_access(connection, started, self._settings)})
             except PrismError as error:
                 body.append(_fork_failure(error))
                 # If the delete fails, the fork ends at its timeout.
                 with suppress(PrismError):
-                    await fork.delete()
+                    await delete_sandbox(regional, fork.id)
         return JSONResponse(body, 201)
 
     async def _measure(self, request: Request) -> Response:

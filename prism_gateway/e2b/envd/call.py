@@ -6,8 +6,7 @@ import posixpath
 from dataclasses import dataclass
 from typing import Final
 
-from prism_client.aio.connection import Connection
-from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations import files
 from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_user
@@ -24,16 +23,14 @@ class SandboxCall:
     """A call to a sandbox.
 
     Attributes:
-        connection: The connection to the cluster.
-        sandbox: Id of the sandbox.
+        sandbox: The sandbox, by its id; see `for_client`.
         user: Name or id of the user, with an optional `:group`; empty means the image's user.
         timeout_s: Limit for the call that the client has set; None means no limit.
         directory: The directory that an empty path refers to; empty means the home directory of the
             user.
     """
 
-    connection: Connection
-    sandbox: str
+    sandbox: SandboxRef
     user: str
     timeout_s: float | None = None
     directory: str = ""
@@ -47,8 +44,7 @@ class SandboxCall:
         user = self.user.partition(":")[0]
         if user in _HOMES:
             return _HOMES[user]
-        files = AsyncFiles(SandboxRef(self.connection, self.sandbox))
-        accounts = await files.read_bytes("/etc/passwd", limit=_FILE_BYTES_MAX)
+        accounts = await files.read(self.sandbox, "/etc/passwd", _FILE_BYTES_MAX)
         for line in accounts.decode(errors="replace").split("\n"):
             match line.split(":"):
                 case [name, _, user_id, _, _, home, *_] if user in (name, user_id):

@@ -7,9 +7,8 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from python_multipart.multipart import parse_options_header
 
-from prism_client.aio.operations import commands
+from prism_client.aio.operations import commands, files
 from prism_client.aio.results import ExecTimeoutError
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import KIB
 from prism_contract.names import shorten
@@ -17,7 +16,7 @@ from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
 from prism_gateway.e2b.envd.owners import chown_to_user, prepare_write
-from prism_gateway.e2b.file_streams import send_file, write_file
+from prism_gateway.e2b.file_streams import send_file
 from prism_gateway.hosts import Headers
 from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
 
@@ -30,28 +29,23 @@ _METADATA_HEADER: Final = "x-metadata-"
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
     """Respond with the contents of a file."""
-    request = pb.ReadFileRequest(sandbox=call.sandbox, path=await call.resolve(path))
+    path = await call.resolve(path)
     try:
-        await send_file(call.connection, request, receive, send)
+        await send_file(call.sandbox, path, receive, send)
     except WrongStateError as error:
         if error.reason != "FILE_OF_THE_KERNEL":
             raise
-        content = await _read_file_of_kernel(call, request.path)
+        content = await _read_file_of_kernel(call, path)
         await send_response(send, 200, content, b"application/octet-stream")
 
 
 async def _read_file_of_kernel(call: SandboxCall, path: str) -> bytes:
     """Return the contents of a file such as /proc/uptime, which only programs inside can read."""
-    sandbox = AsyncSandbox(call.connection, pb.Sandbox(id=call.sandbox))
     # Some of these files have no end, or wait for an event.
     command = ["head", "-c", str(_KERNEL_FILE_BYTES_MAX), "--", path]
     try:
         result = await commands.run(
-            reference_of(sandbox),
-            command,
-            user=call.user,
-            timeout=_KERNEL_FILE_TIMEOUT_S,
-            helper=True,
+            call.sandbox, command, user=call.user, timeout=_KERNEL_FILE_TIMEOUT_S, helper=True
         )
     except ExecTimeoutError as error:
         if error.origin == "cluster":
@@ -104,12 +98,11 @@ async def _write(
     # Where only root may write, the file gets its owner afterwards.
     needs_root = not await prepare_write(call, path)
     first = pb.WriteFileRequest(
-        sandbox=call.sandbox,
         path=path,
         user="" if needs_root else call.user,
         attributes={METADATA + key: value for key, value in metadata.items()},
     )
-    info = await write_file(call.connection, first, chunks)
+    info = await files.write_stream(call.sandbox, first, chunks)
     if needs_root:
         await chown_to_user(call, info.path)
     written = {"path": info.path, "name": posixpath.basename(info.path), "type": "file"}

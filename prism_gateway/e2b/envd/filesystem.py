@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.file_watch import FileEventStream
 from prism_client.aio.models import FileEvent, to_datetime
+from prism_client.aio.operations import files
 from prism_contract.errors import (
     AlreadyExistsError,
     InvalidArgumentError,
@@ -89,9 +89,7 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
 
 
 async def _list(call: SandboxCall, path: str) -> list[pb.FileInfo]:
-    request = pb.ListFilesRequest(sandbox=call.sandbox, path=path, with_attributes=True)
-    answer = await call.connection.call(lambda stubs: stubs.sandboxes.ListFiles, request)
-    return list(answer.files)
+    return await files.list_directory(call.sandbox, path, with_attributes=True)
 
 
 async def make_directory(call: SandboxCall, request: _Message) -> _Message:
@@ -113,17 +111,15 @@ async def move(call: SandboxCall, request: _Message) -> _Message:
     source = await call.resolve(get_text(request, "source"))
     target = await call.resolve(get_text(request, "destination"))
     await make_directories(call, posixpath.dirname(target))
-    renaming = pb.MoveFileRequest(sandbox=call.sandbox, source_path=source, target_path=target)
-    moved = await call.connection.call(lambda stubs: stubs.sandboxes.MoveFile, renaming)
+    moved = await files.move(call.sandbox, source, target)
     return {"entry": await _describe(call, await _stat(call, moved.path))}
 
 
 async def remove(call: SandboxCall, request: _Message) -> _Message:
     """Remove a file, or a directory with everything in it. A missing path is not an error."""
     path = await call.resolve(get_text(request, "path"))
-    removal = pb.RemoveFileRequest(sandbox=call.sandbox, path=path, recursive=True)
     with ignore_missing_file():
-        await call.connection.call(lambda stubs: stubs.sandboxes.RemoveFile, removal)
+        await files.remove(call.sandbox, path, recursive=True)
     return {}
 
 
@@ -131,12 +127,9 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
     """Stream the changes in a directory."""
     path = await call.resolve(get_text(request, "path"))
     wants_entry = get_flag(request, "includeEntry")
-    watch_request = pb.WatchFilesRequest(
-        sandbox=call.sandbox, path=path, recursive=bool(get_flag(request, "recursive"))
-    )
-    stream = FileEventStream(call.connection, watch_request)
+    recursive = bool(get_flag(request, "recursive"))
+    stream = await files.open_watch(call.sandbox, path, recursive=recursive)
     try:
-        await stream.receive()
         yield {"start": {}}
         async for received in with_keepalive(stream.receive):
             if received is None:
@@ -178,9 +171,7 @@ def _translate(event: FileEvent, directory: str) -> list[tuple[str, str]]:
 
 
 async def _stat(call: SandboxCall, path: str) -> pb.FileInfo:
-    request = pb.StatFileRequest(sandbox=call.sandbox, path=path, with_attributes=True)
-    found: pb.FileInfo = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
-    return found
+    return await files.stat(call.sandbox, path, with_attributes=True)
 
 
 async def _find(call: SandboxCall, path: str) -> pb.FileInfo | None:

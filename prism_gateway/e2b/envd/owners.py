@@ -10,8 +10,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.operations import commands
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.operations import commands, files
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.numerals import is_integer
 from prism_gateway.e2b.envd.call import SandboxCall
@@ -31,7 +30,7 @@ async def make_directories(call: SandboxCall, path: str) -> pb.FileInfo:
     """Create a directory with its parents, unless it exists. The new ones belong to the user.
 
     Args:
-        call: The E2B request, with its sandbox, user and connection.
+        call: The E2B request, with its sandbox and user.
         path: The path, as `resolve` has returned it.
     """
     return await _make_as_user(call, path) or await _make_as_root(call, path)
@@ -49,42 +48,34 @@ async def prepare_write(call: SandboxCall, path: str) -> bool:
 
 async def _make_as_user(call: SandboxCall, path: str) -> pb.FileInfo | None:
     """Find or create a directory with the permissions of the user; None if they are not enough."""
-    info: pb.FileInfo
     # Stat first: the directory usually exists, and a write would add a step to the sandbox's
     # history.
-    stat_request = pb.StatFileRequest(sandbox=call.sandbox, path=path, user=call.user)
     try:
-        info = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, stat_request)
+        info = await files.stat(call.sandbox, path, user=call.user)
         if info.type == pb.FILE_TYPE_DIRECTORY:
             return info
     except PrismError as error:
         if not error.reason.startswith("FILE_"):
             raise
-    request = pb.MakeDirectoryRequest(sandbox=call.sandbox, path=path, parents=True, user=call.user)
     try:
-        info = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        return await files.make_directory(call.sandbox, path, user=call.user)
     except PrismError as error:
         if error.reason != _DENIED:
             raise
         return None
-    return info
 
 
 async def _make_as_root(call: SandboxCall, path: str) -> pb.FileInfo:
     # If this fails, the next call says why.
     await _run_as_root(call, "/bin/sh", "-c", _MAKE_DIRECTORY_SCRIPT, _owner(call.user), path)
-    request = pb.MakeDirectoryRequest(sandbox=call.sandbox, path=path, parents=True)
-    info: pb.FileInfo = await call.connection.call(
-        lambda stubs: stubs.sandboxes.MakeDirectory, request
-    )
-    return info
+    return await files.make_directory(call.sandbox, path)
 
 
 async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> bool:
     """Return whether the user is certainly allowed to create or replace a file.
 
     Args:
-        call: The E2B request, with its sandbox, user and connection.
+        call: The E2B request, with its sandbox and user.
         path: The file.
         directory: The directory that contains it.
     """
@@ -100,12 +91,11 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
     if not directory.mode & stat.S_ISVTX:
         return True
     # In directories such as /tmp, users replace only their own files.
-    request = pb.StatFileRequest(sandbox=call.sandbox, path=path)
     try:
-        found = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
+        found = await files.stat(call.sandbox, path)
     except NotFoundError:
         return True
-    return bool(found.owner == call.user)
+    return found.owner == call.user
 
 
 async def chown_to_user(call: SandboxCall, path: str) -> None:
@@ -119,5 +109,4 @@ def _owner(user: str) -> str:
 
 
 async def _run_as_root(call: SandboxCall, *command: str, check: bool = False) -> None:
-    sandbox = AsyncSandbox(call.connection, pb.Sandbox(id=call.sandbox))
-    await commands.run(reference_of(sandbox), command, user="root", check=check, helper=True)
+    await commands.run(call.sandbox, command, user="root", check=check, helper=True)

@@ -1,22 +1,20 @@
 """Commands: start, connect, input, signals. E2B names a running command by its pid."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
-from google.protobuf.empty_pb2 import Empty
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.operations import commands
 from prism_client.aio.streams.execs import ExecStream, OnGap
-from prism_client.aio.streams.requests import RequestStream
 from prism_contract.errors import (
     DeadlineError,
     InvalidArgumentError,
     NotFoundError,
     WrongStateError,
 )
-from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.names import shorten
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import get_bytes, to_base64, with_keepalive
@@ -39,19 +37,18 @@ async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]
     """Start a command, and stream its output. It keeps running if the client disconnects."""
     process = get_object(request, "process")
     size = get_object(request, "pty").get("size")
-    command = pb.ExecStart(
-        sandbox=call.sandbox,
-        argv=[get_text(process, "cmd"), *get_list(process, "args")],
+    command = commands.describe(
+        [get_text(process, "cmd"), *get_list(process, "args")],
         env=get_texts(process, "envs"),
         cwd=await call.resolve(get_text(process, "cwd")),
         user=call.user,
-        stdin=get_flag(request, "stdin") is not False or size is not None,
+        stdin=get_flag(request, "stdin") is not False,
         terminal=None if size is None else _parse_size(size),
+        timeout=call.timeout_s or None,  # 0 means no limit too
     )
-    if call.timeout_s is not None:
-        command.timeout.FromNanoseconds(int(call.timeout_s * 1e9))
-    stream = ExecStream(
-        call.connection,
+    # E2B's clients expect an error at once if the sandbox does not run, as after a preemption.
+    command.wait_ready = False
+    stream = await commands.open_stream(
         call.sandbox,
         command,
         skips_unread=True,
@@ -65,11 +62,10 @@ async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]
 async def connect(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]:
     """Stream the new output of a running command."""
     found = await _find(call, request)
-    stream = ExecStream(
-        call.connection,
+    stream = await commands.attach_stream(
         call.sandbox,
-        exec_id=found.exec_id,
-        after_sequence=found.sequence,
+        found.exec_id,
+        found.sequence,
         skips_unread=True,
         may_lose_input=True,
         on_gap=OnGap.MARK if found.has_terminal else OnGap.RAISE,
@@ -81,8 +77,7 @@ async def connect(call: SandboxCall, request: _Message) -> AsyncIterator[_Messag
 async def _follow(
     call: SandboxCall, stream: ExecStream, *, has_terminal: bool
 ) -> AsyncIterator[_Message]:
-    await stream.open()
-    key = call.sandbox, stream.exec_id
+    key = call.sandbox.id, stream.exec_id
     if stream.has_started_command:
         _first_pids[key] = stream.pid
     try:
@@ -149,7 +144,7 @@ async def send_data(call: SandboxCall, request: _Message) -> _Message:
     """Send input to a command. Returns when the command's stdin has received it."""
     data = _input_of(get_object(request, "input"))
     found = await _find(call, request)
-    await _send(call, found.exec_id, data)
+    await commands.send_input(call.sandbox, found.exec_id, data)
     return {}
 
 
@@ -163,7 +158,7 @@ async def stream_input(call: SandboxCall, requests: AsyncIterator[_Message]) -> 
             if not exec_id:
                 raise InvalidArgumentError("start: must be in the first message", field="start")
             data = _input_of(get_object(get_object(request, "data"), "input"))
-            await _send(call, exec_id, data)
+            await commands.send_input(call.sandbox, exec_id, data)
         # A keepalive has no fields, so only its type is checked.
         get_object(request, "keepalive")
     return {}
@@ -172,7 +167,7 @@ async def stream_input(call: SandboxCall, requests: AsyncIterator[_Message]) -> 
 async def close_stdin(call: SandboxCall, request: _Message) -> _Message:
     """Close the standard input of a command."""
     found = await _find(call, request)
-    await _attach(call, found.exec_id, [pb.AttachExecRequest(stdin_eof=Empty())])
+    await commands.send_input(call.sandbox, found.exec_id, ends=True)
     return {}
 
 
@@ -180,7 +175,7 @@ async def update(call: SandboxCall, request: _Message) -> _Message:
     """Change the size of a command's terminal."""
     size = _parse_size(get_object(get_object(request, "pty"), "size"))
     found = await _find(call, request)
-    await _attach(call, found.exec_id, [pb.AttachExecRequest(resize=size)])
+    await commands.send_input(call.sandbox, found.exec_id, terminal=size)
     return {}
 
 
@@ -190,17 +185,8 @@ async def send_signal(call: SandboxCall, request: _Message) -> _Message:
     if not isinstance(name, str | int) or name not in _SIGNALS:
         raise InvalidArgumentError("signal: use SIGNAL_SIGTERM or SIGNAL_SIGKILL", field="signal")
     found = await _find(call, request)
-    signal = pb.KillExecRequest(sandbox=call.sandbox, exec_id=found.exec_id, signal=_SIGNALS[name])
-    await call.connection.call(lambda stubs: stubs.sandboxes.KillExec, signal)
+    await commands.kill(call.sandbox, found.exec_id, _SIGNALS[name])
     return {}
-
-
-async def _send(call: SandboxCall, exec_id: str, data: bytes) -> None:
-    parts = [
-        pb.AttachExecRequest(stdin=data[begin : begin + CHUNK_BYTES_MAX])
-        for begin in range(0, len(data), CHUNK_BYTES_MAX)
-    ]
-    await _attach(call, exec_id, parts)
 
 
 def _input_of(message: _Message) -> bytes:
@@ -208,10 +194,9 @@ def _input_of(message: _Message) -> bytes:
 
 
 async def _running(call: SandboxCall) -> list[pb.ExecInfo]:
-    request = pb.ListExecsRequest(sandbox=call.sandbox)
-    answer = await call.connection.call(lambda stubs: stubs.sandboxes.ListExecs, request)
+    answer = await commands.list_all(call.sandbox)
     for each in answer.execs:
-        each.pid = _first_pids.get((call.sandbox, each.exec_id), each.pid)
+        each.pid = _first_pids.get((call.sandbox.id, each.exec_id), each.pid)
     # A command that is just starting has no pid yet, so a client could not name it.
     return [each for each in answer.execs if each.running and each.pid]
 
@@ -233,34 +218,8 @@ async def _find(call: SandboxCall, request: _Message) -> pb.ExecInfo:
     return found[0]
 
 
-def _parse_size(size: object) -> pb.WindowSize:
+def _parse_size(size: object) -> tuple[int, int]:
     rows, columns = (size.get("rows"), size.get("cols")) if isinstance(size, dict) else (0, 0)
     if not isinstance(rows, int) or not isinstance(columns, int) or min(rows, columns) < 1:
         raise InvalidArgumentError("pty.size: rows and cols must be at least 1", field="pty.size")
-    return pb.WindowSize(rows=min(rows, 65535), columns=min(columns, 65535))
-
-
-async def _attach(
-    call: SandboxCall, exec_id: str, requests: Sequence[pb.AttachExecRequest]
-) -> None:
-    """Send requests to a command, such as input, and return when it has received them.
-
-    There is no retry, because a part of the input could arrive twice.
-
-    Raises:
-        RemoteError: The command has ended, or the connection broke.
-        UnreachableError: No control node accepts a connection.
-    """
-    start = pb.AttachStart(sandbox=call.sandbox, exec_id=exec_id, input_only=True)
-    stream = await RequestStream.open(
-        call.connection, lambda stubs: stubs.sandboxes.AttachExec, pb.AttachExecRequest(start=start)
-    )
-    try:
-        for request in requests:
-            if not await stream.write(request):
-                return  # the command has ended
-        await stream.end()
-        while await stream.read() is not None:
-            pass
-    finally:
-        stream.cancel()
+    return min(rows, 65535), min(columns, 65535)

@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import is_moving
 from prism_contract.errors import (
@@ -157,8 +158,7 @@ class Envd:
             await ensure_running(connection, await get_sandbox(connection, sandbox_id))
         timeout = headers.get("connect-timeout-ms")
         call = SandboxCall(
-            connection,
-            sandbox_id,
+            SandboxRef(connection, sandbox_id),
             user_of(headers.get("authorization"), record.user),
             parse_integer(timeout) / 1000 if is_integer(timeout) and len(timeout) <= 10 else None,
             record.directory,
@@ -216,6 +216,8 @@ class Envd:
     async def _stream(
         self, call: SandboxCall, messages: AsyncIterator[_Message], receive: Receive, send: Send
     ) -> None:
+        sandbox = call.sandbox
+
         async def checked() -> AsyncIterator[_Message]:
             has_begun = False
             try:
@@ -223,10 +225,10 @@ class Envd:
                     has_begun = True
                     if _was_killed(message):
                         # The cause may be that the sandbox has ended.
-                        await _check_running(call.connection, call.sandbox)
+                        await _check_running(sandbox.connection, sandbox.id)
                     yield message
             except PrismError as error:
-                if gone := await _find_unavailable_reason(call.connection, call.sandbox, error):
+                if gone := await _find_unavailable_reason(sandbox.connection, sandbox.id, error):
                     # A retryable error comes from the cluster. It does not mean that the sandbox
                     # was killed.
                     was_ended = has_begun and not gone.retry

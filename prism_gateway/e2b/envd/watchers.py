@@ -91,8 +91,8 @@ class _Watcher:
     """A watch of one directory, with the events that the client has not fetched."""
 
     def __init__(self, call: SandboxCall, request: _Message, sizes: Counter[str]) -> None:
-        self.sandbox = call.sandbox
-        self.project = call.connection.config.project
+        self.sandbox = call.sandbox.id
+        self.project = call.sandbox.connection.config.project
         self.events = Events(self.project, sizes)
         self.error: PrismError | None = None
         self.used_at_s = time.monotonic()
@@ -164,7 +164,7 @@ class Watchers:
         for name, old in list(self._watchers.items()):
             if now_s - old.used_at_s > _IDLE_TIMEOUT_S:
                 self._watchers.pop(name).stop()
-        project = call.connection.config.project
+        project = call.sandbox.connection.config.project
         project_count = sum(each.project == project for each in self._watchers.values())
         if not is_within_share(project_count, len(self._watchers), _WATCHERS_MAX):
             raise QueueFullError("too many directories are watched", retry_after_s=5.0)
@@ -204,6 +204,6 @@ class Watchers:
     def _find(self, call: SandboxCall, request: _Message) -> _Watcher:
         watcher_id = get_text(request, "watcherId")
         watcher = self._watchers.get(watcher_id)
-        if watcher is None or watcher.sandbox != call.sandbox:
+        if watcher is None or watcher.sandbox != call.sandbox.id:
             raise NotFoundError(f"watcher {shorten(watcher_id)} is not known here; watch again")
         return watcher

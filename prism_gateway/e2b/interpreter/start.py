@@ -10,7 +10,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.files import AsyncFiles
+from prism_client.aio.operations import commands, files
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.failures import Deadline
@@ -61,25 +61,26 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         RefusedError: The sandbox has no Python, or the interpreter does not start.
         PrismError: The sandbox does not run.
     """
-    sandbox = await get_sandbox(connection, sandbox_id)
-    has_e2b_user = read_record(sandbox.spec.labels).user == USER
-    files = AsyncFiles(SandboxRef(connection, sandbox_id))
-    await files.make_directory(_DIRECTORY)
-    writes = (files.write(f"{_DIRECTORY}/{name}", each) for name, each in _PROGRAMS.items())
-    await asyncio.gather(*writes)
-    command = pb.ExecStart(
-        sandbox=sandbox_id,
-        request_id=f"interpreter-{int(time.time() / _START_WINDOW_S)}",
-        argv=["python3", f"{_DIRECTORY}/server.py"],
+    spec = (await get_sandbox(connection, sandbox_id)).spec
+    has_e2b_user = read_record(spec.labels).user == USER
+    sandbox = SandboxRef(connection, sandbox_id)
+    await files.make_directory(sandbox, _DIRECTORY)
+    await asyncio.gather(
+        *(files.write(sandbox, f"{_DIRECTORY}/{name}", each) for name, each in _PROGRAMS.items())
+    )
+    command = commands.describe(
+        ["python3", f"{_DIRECTORY}/server.py"],
         cwd=HOME if has_e2b_user else "/",
         # Run as root, as in E2B, so that code can install packages.
         user="root" if has_e2b_user else "",
         # A recovery loses the interpreter's variables. The client must learn that, but a recovery
         # does not report lost helper commands.
-        helper=sandbox.spec.on_node_loss != pb.ON_NODE_LOSS_RESTORE,
+        helper=spec.on_node_loss != pb.ON_NODE_LOSS_RESTORE,
     )
-    stream = ExecStream(connection, sandbox_id, command)
-    await stream.open()
+    command.request_id = f"interpreter-{int(time.time() / _START_WINDOW_S)}"
+    # The request to the port must fail if the sandbox has just lost its place.
+    command.wait_ready = False
+    stream = await commands.open_stream(sandbox, command)
     ending = asyncio.gather(_wait_for_end(stream))
     try:
         await _wait_for_port(connection, sandbox_id, ending)

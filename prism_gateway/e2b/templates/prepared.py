@@ -14,10 +14,13 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.options import to_duration
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import PrismError
 from prism_contract.image_names import PREPARED
+from prism_gateway.cluster import for_client
 from prism_gateway.e2b.templates.programs import TemplateSettings
 from prism_gateway.e2b.users import add_user
 
@@ -51,7 +54,8 @@ async def prepare(
         name: The result of `prepared_name`.
     """
     try:
-        if not (await AsyncSandbox(connection, first).info()).can_save_memory:
+        await wait_for_start(connection, first)
+        if not (await sandboxes.get(for_client(connection, first))).can_save_memory:
             return
         if not first.spec.env:
             await _save(connection, first.id, name)
@@ -67,8 +71,9 @@ async def prepare(
         )
         request = pb.CreateSandboxRequest(spec=spec)
         async with AsyncSandbox(*await start_sandbox(connection, request)) as source:
-            await add_user(connection, source.id)
-            await program.start(connection, source)
+            reference = reference_of(source)
+            await add_user(reference)
+            await program.start(reference)
             await _save(connection, source.id, name)
     # Without the snapshot, each sandbox starts the program itself.
     except PrismError as error:

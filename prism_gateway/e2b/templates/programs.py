@@ -12,9 +12,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
-from prism_client.aio.streams.execs import ExecStream
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
@@ -103,7 +103,7 @@ class TemplateSettings:
         cpu = get_number(fields, "cpuCount", CPU_RANGE[0], cpu_max)
         return sizes_of(Details(cpu, get_number(fields, "memoryMB", MEMORY_RANGE[0], memory_max)))
 
-    async def start(self, connection: Connection, sandbox: AsyncSandbox) -> None:
+    async def start(self, sandbox: SandboxRef) -> None:
         """Start the program unless that was done before, and wait until it is ready.
 
         Raises:
@@ -113,18 +113,12 @@ class TemplateSettings:
         ready = self._details.ready
         exec_options: dict[str, Any] = {"user": self._start_user, "cwd": self._start_directory}
         if start:
-            command = pb.ExecStart(
-                sandbox=sandbox.id,
-                request_id=_START_REQUEST_ID,
-                argv=["/bin/bash", "-l", "-c", start],
-                on_disconnect=pb.ON_DISCONNECT_KEEP,
-                wait_ready=True,
-                **exec_options,
+            command = commands.describe(["/bin/bash", "-l", "-c", start], **exec_options)
+            command.request_id = _START_REQUEST_ID
+            command.on_disconnect = pb.ON_DISCONNECT_KEEP
+            stream = await commands.open_stream(
+                sandbox, command, skips_unread=True, is_reading=False
             )
-            stream = ExecStream(
-                connection, sandbox.id, command, skips_unread=True, is_reading=False
-            )
-            await stream.open()
             stream.close()
         if not ready:
             return
@@ -132,9 +126,8 @@ class TemplateSettings:
         backoff = Backoff(_PROBE_MIN_S, _PROBE_MAX_S, jitter=0)
 
         async def check() -> int | None:
-            return (
-                await commands.run(reference_of(sandbox), probe, helper=True, **exec_options)
-            ).exit_code or None
+            result = await commands.run(sandbox, probe, helper=True, **exec_options)
+            return result.exit_code or None
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_READY_TIMEOUT_S):

@@ -5,6 +5,7 @@ uploads, and the state and the output of the build. So the quota of the project 
 """
 
 import hashlib
+import posixpath
 import shutil
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -13,11 +14,10 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.files import AsyncFiles
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations import files, sandboxes
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import SandboxOptions, make_request
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.options import SandboxOptions, make_request, to_duration
 from prism_client.aio.watching import READY, list_sandboxes, wait_until
 from prism_contract.errors import (
     AlreadyExistsError,
@@ -27,7 +27,6 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import GIB, MIB
 from prism_contract.names import shorten
-from prism_gateway.e2b.file_streams import read_file, write_file
 from prism_gateway.responses import RefusedError
 
 #: Label with the digest of the template's name, because not every name is a valid label value.
@@ -89,11 +88,8 @@ async def find_record(connection: Connection, build_id: str) -> pb.Sandbox:
     Raises:
         NotFoundError: The client's project has no such build, or it ended long ago.
     """
-    request = pb.GetSandboxRequest(sandbox=_name(build_id))
     try:
-        record: pb.Sandbox = await connection.call(
-            lambda stubs: stubs.sandboxes.GetSandbox, request
-        )
+        record = await sandboxes.get(SandboxRef(connection, _name(build_id)))
     except (NotFoundError, InvalidArgumentError):
         record = pb.Sandbox()
     # The cluster also finds a sandbox by the beginning of its id.
@@ -115,14 +111,12 @@ async def find_records(connection: Connection, template: str) -> list[pb.Sandbox
 
 async def read_state(connection: Connection, record: pb.Sandbox) -> bytes:
     """Return the state of a build, as somebody has written it to the record."""
-    return await AsyncFiles(SandboxRef(connection, record.id)).read_bytes(
-        _STATE, limit=_STATE_BYTES_MAX
-    )
+    return await files.read(SandboxRef(connection, record.id), _STATE, _STATE_BYTES_MAX)
 
 
 async def write_state(connection: Connection, record: pb.Sandbox, state: bytes) -> None:
     """Replace the state of a build."""
-    await AsyncFiles(SandboxRef(connection, record.id)).write(_STATE, state)
+    await files.write_with_parents(SandboxRef(connection, record.id), _STATE, state)
 
 
 async def claim(connection: Connection, record: pb.Sandbox) -> None:
@@ -131,16 +125,16 @@ async def claim(connection: Connection, record: pb.Sandbox) -> None:
     Raises:
         WrongStateError: It was started already, perhaps by another gateway.
     """
-    request = pb.MakeDirectoryRequest(sandbox=record.id, path=_CLAIM)
     try:
-        await connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        await files.make_directory(SandboxRef(connection, record.id), _CLAIM, parents=False)
     except AlreadyExistsError:
         raise WrongStateError("the build was started already") from None
 
 
 async def renew(connection: Connection, record: pb.Sandbox, kept_s: float = KEPT_S) -> None:
     """Keep a record for some more time."""
-    await AsyncSandbox(connection, record).update(ttl=kept_s)
+    changes = pb.UpdateSandboxRequest(ttl=to_duration(kept_s))
+    await sandboxes.update(SandboxRef(connection, record.id), changes)
 
 
 # ── Files ────────────────────────────────────────────────────────────────────────────────────────
@@ -154,8 +148,9 @@ async def write_upload(
     Raises:
         RefusedError: It is too large.
     """
-    await AsyncFiles(SandboxRef(connection, sandbox_id)).make_directory(_FILES)
-    first = pb.WriteFileRequest(sandbox=sandbox_id, path=f"{_FILES}/{files_hash}")
+    sandbox = SandboxRef(connection, sandbox_id)
+    await files.make_directory(sandbox, _FILES)
+    first = pb.WriteFileRequest(path=f"{_FILES}/{files_hash}")
 
     async def limited() -> AsyncIterator[bytes]:
         size = 0
@@ -165,7 +160,7 @@ async def write_upload(
                 raise RefusedError(413, "the files of the build are too large")
             yield chunk
 
-    await write_file(connection, first, limited())
+    await files.write_stream(sandbox, first, limited())
 
 
 async def fetch_uploads(
@@ -188,15 +183,16 @@ async def fetch_uploads(
     for record in records:
         if not missing:
             break
-        files = AsyncFiles(SandboxRef(connection, record.id))
-        if not await files.exists(_FILES):
+        sandbox = SandboxRef(connection, record.id)
+        if await files.find(sandbox, _FILES) is None:
             continue
-        for entry in await files.list(_FILES):
-            if entry.name not in missing:
+        for entry in await files.list_directory(sandbox, _FILES):
+            name = posixpath.basename(entry.path)
+            if name not in missing:
                 continue
-            request = pb.ReadFileRequest(sandbox=record.id, path=entry.path)
-            with (directory / entry.name).open("wb") as file:
-                async for data in read_file(connection, request):
+            with (directory / name).open("wb") as file:
+                async for part in files.read_stream(sandbox, entry.path):
+                    data = part.data
                     # Programs of the project can replace the file, so `size_bytes` may be wrong.
                     size += len(data)
                     free = shutil.disk_usage(directory).free
@@ -205,6 +201,6 @@ async def fetch_uploads(
                             413, "the files of the build are too large for the gateway"
                         )
                     file.write(data)
-            missing.remove(entry.name)
+            missing.remove(name)
     if missing:
         raise InvalidArgumentError("the files of the build are missing; build again")

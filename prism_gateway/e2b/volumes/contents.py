@@ -11,9 +11,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
 from prism_contract.names import shorten
 from prism_gateway.cluster import Cluster
@@ -25,7 +25,7 @@ from prism_gateway.e2b.fields import (
     read_fields,
     route,
 )
-from prism_gateway.e2b.file_streams import ignore_missing_file, send_file, write_file
+from prism_gateway.e2b.file_streams import ignore_missing_file, send_file
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
 from prism_gateway.e2b.volumes.names import find_volume, project_of
@@ -49,34 +49,28 @@ class VolumeFile:
     """A file or directory of a volume, which need not exist.
 
     Attributes:
-        connection: The gateway's own connection to the project of the volume.
-        sandbox: A sandbox that mounts the volume.
+        sandbox: A sandbox that mounts the volume, through the gateway's own connection.
         path: Its path in the sandbox.
     """
 
-    connection: Connection
-    sandbox: pb.Sandbox
+    sandbox: SandboxRef
     path: str
 
     async def stat(self) -> pb.FileInfo:
         """Return the description of the file."""
-        request = pb.StatFileRequest(sandbox=self.sandbox.id, path=self.path)
-        found: pb.FileInfo = await self.connection.call(
-            lambda stubs: stubs.sandboxes.StatFile, request
-        )
-        return found
+        return await files.stat(self.sandbox, self.path)
 
     async def set_attributes(self, fields: Mapping[str, Any]) -> None:
         """Change the owner, the group and the mode, as far as `fields` has them."""
         user, group, mode = _get_attributes(fields)
-        commands = []
+        changes = []
         if user is not None or group is not None:
             owner = ("" if user is None else str(user)) + ("" if group is None else f":{group}")
-            commands.append(["chown", "-h", "--", owner, self.path])
+            changes.append(["chown", "-h", "--", owner, self.path])
         if mode is not None:
-            commands.append(["chmod", "--", f"{mode:o}", self.path])
-        for command in commands:
-            await AsyncSandbox(self.connection, self.sandbox).exec(command, user="root", check=True)
+            changes.append(["chmod", "--", f"{mode:o}", self.path])
+        for command in changes:
+            await commands.run(self.sandbox, command, user="root", check=True)
 
 
 class VolumeContents:
@@ -127,10 +121,11 @@ class VolumeContents:
         path = request.query_params.get("path", "")
         if not path:
             raise InvalidArgumentError("path: missing", field="path")
-        sandbox = await host.open_volume(connection, volume, self._settings.image)
+        record = await host.open_volume(connection, volume, self._settings.image)
+        sandbox = SandboxRef(connection, record.id)
         # Without "..", the path stays in the volume, unless a link there leads out of it.
         inside = posixpath.normpath(f"/{path}").lstrip("/")
-        return VolumeFile(connection, sandbox, posixpath.join(host.DIRECTORY, inside).rstrip("/"))
+        return VolumeFile(sandbox, posixpath.join(host.DIRECTORY, inside).rstrip("/"))
 
     async def _get(self, request: Request) -> Response:
         file = await self._open(request)
@@ -138,7 +133,7 @@ class VolumeContents:
 
     async def _update(self, request: Request) -> Response:
         file = await self._open(request)
-        fields = await read_fields(request, file.connection)
+        fields = await read_fields(request, file.sandbox.connection)
         await file.stat()
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()))
@@ -147,8 +142,7 @@ class VolumeContents:
         file = await self._open(request)
         if file.path == host.DIRECTORY:
             raise InvalidArgumentError("path: the volume itself cannot be removed here")
-        removal = pb.RemoveFileRequest(sandbox=file.sandbox.id, path=file.path, recursive=True)
-        await file.connection.call(lambda stubs: stubs.sandboxes.RemoveFile, removal)
+        await files.remove(file.sandbox, file.path, recursive=True)
         return Response(status_code=204)
 
     async def _list(self, request: Request) -> Response:
@@ -158,13 +152,9 @@ class VolumeContents:
         waiting = [(file.path, depth)]
         while waiting:
             path, levels_left = waiting.pop(0)
-            listing = pb.ListFilesRequest(sandbox=file.sandbox.id, path=path)
             children: list[pb.FileInfo] = []
             with nullcontext() if path == file.path else ignore_missing_file():
-                listed = await file.connection.call(
-                    lambda stubs: stubs.sandboxes.ListFiles, listing
-                )
-                children += listed.files
+                children = await files.list_directory(file.sandbox, path)
             entries += children
             if len(entries) > _ENTRIES_MAX:
                 raise RefusedError(400, f"more than {_ENTRIES_MAX} entries; use a lower depth")
@@ -176,17 +166,12 @@ class VolumeContents:
     async def _make_directory(self, request: Request) -> Response:
         file = await self._open(request)
         fields = _get_fields(request)
-        making = pb.MakeDirectoryRequest(
-            sandbox=file.sandbox.id, path=file.path, parents=_is_forced(request)
-        )
-        await file.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, making)
+        await files.make_directory(file.sandbox, file.path, parents=_is_forced(request))
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()), 201)
 
     async def _read(self, request: Request) -> Response:
-        file = await self._open(request)
-        reading = pb.ReadFileRequest(sandbox=file.sandbox.id, path=file.path)
-        return _FileResponse(self._cluster, file.connection, reading)
+        return _FileResponse(self._cluster, await self._open(request))
 
     async def _write(self, request: Request) -> Response:
         file = await self._open(request)
@@ -195,8 +180,8 @@ class VolumeContents:
             with suppress(NotFoundError):
                 await file.stat()
                 raise AlreadyExistsError(f"{shorten(file.path)} exists already; use force")
-        first = pb.WriteFileRequest(sandbox=file.sandbox.id, path=file.path)
-        await write_file(file.connection, first, read_chunks(request.receive))
+        first = pb.WriteFileRequest(path=file.path)
+        await files.write_stream(file.sandbox, first, read_chunks(request.receive))
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()), 201)
 
@@ -204,17 +189,14 @@ class VolumeContents:
 class _FileResponse(Response):
     """Responds with the contents of a file."""
 
-    def __init__(
-        self, cluster: Cluster, connection: Connection, reading: pb.ReadFileRequest
-    ) -> None:
+    def __init__(self, cluster: Cluster, file: VolumeFile) -> None:
         self._cluster = cluster
-        self._connection = connection
-        self._reading = reading
+        self._file = file
 
     async def __call__(self, _scope: Any, receive: Any, send: Any) -> None:
         """Send the response."""
-        with self._cluster.charge(self._connection):
-            await send_file(self._connection, self._reading, receive, send)
+        with self._cluster.charge(self._file.sandbox.connection):
+            await send_file(self._file.sandbox, self._file.path, receive, send)
 
 
 def _get_attributes(fields: Mapping[str, Any]) -> tuple[int | None, int | None, int | None]:

@@ -12,6 +12,8 @@ from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import start_sandbox
+from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
@@ -69,9 +71,8 @@ async def open_volume(connection: Connection, volume: volume_pb2.Volume, image: 
 
 
 async def _find(connection: Connection, volume: volume_pb2.Volume) -> pb.Sandbox | None:
-    request = pb.GetSandboxRequest(sandbox=_name(volume))
     try:
-        found: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        found = await sandboxes.get(SandboxRef(connection, _name(volume)))
     except NotFoundError:
         return None
     if found.name != _name(volume) or found.state == pb.SANDBOX_STATE_DELETED:
@@ -89,6 +90,5 @@ async def close(connection: Connection, volume: volume_pb2.Volume) -> None:
 
 
 async def _delete(connection: Connection, sandbox: str) -> None:
-    request = pb.DeleteSandboxRequest(sandbox=sandbox, force=True, wait=True)
     with suppress(NotFoundError, SandboxGoneError):
-        await connection.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request)
+        await sandboxes.delete(SandboxRef(connection, sandbox), wait=True)

@@ -1,10 +1,12 @@
 """The verdicts of /run_code for results that a real node gives only by chance."""
 
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import Mock, patch
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import Result, Usage
+from prism_client.aio.operations import commands, files, sandboxes
 from prism_contract.limits import MIB
 from prism_daemon_base.fairness import SharedSlots
 from prism_gateway.sandbox_fusion import runs
@@ -13,17 +15,17 @@ from prism_gateway.sandbox_fusion.languages import Language
 
 async def judge(*results: Result) -> runs.Response:
     """Return the verdict for a limit of a second, in gVisor without `cc`. Each result is a run."""
-    sandbox = AsyncMock()
-    sandbox.exec.side_effect = results
-    sandbox.info.return_value.runtime = "gvisor"
+    record = pb.Sandbox(state=pb.SANDBOX_STATE_READY, runtime="gvisor")
     request = runs.Request("", "any", run_timeout=1, memory_mib=1024)
     run = runs.Run(Mock(), Language("main", ("./main",)), request)
     with (
-        patch.object(run, "_attempt", lambda: run._run(sandbox)),  # noqa: SLF001
+        patch.object(run, "_attempt", lambda: run._run(Mock())),  # noqa: SLF001
+        patch.object(commands, "run", side_effect=results) as run_command,
+        patch.object(sandboxes, "get", return_value=record),
         patch.object(runs.stack, "build_library", return_value=False),
     ):
         response = await run.judge(SharedSlots(2))
-    assert sandbox.exec.await_count == len(results)
+    assert run_command.await_count == len(results)
     return response
 
 
@@ -65,26 +67,25 @@ async def test_a_crash_names_the_limit_of_the_stack_if_it_cannot_be_raised() -> 
 
 
 async def test_a_file_that_is_requested_twice_is_fetched_once() -> None:
-    sandbox = AsyncMock()
-    sandbox.exec.return_value = Result(0)
     request = runs.Request("", "any", fetch_files=("out", "out"))
     with (
-        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock())),
-        patch.object(runs, "AsyncSandbox", return_value=sandbox),
+        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock(), None)),
+        patch.object(commands, "run", return_value=Result(0)),
+        patch.object(files, "write_with_parents"),
+        patch.object(files, "read", return_value=b"") as read,
         patch.object(runs, "delete_quietly"),
     ):
         await runs.Run(Mock(), Language("main", ("./main",)), request).judge(SharedSlots(2))
-    assert sandbox.files.read_bytes.await_count == 1
+    assert read.await_count == 1
 
 
 async def test_a_program_that_the_compiler_makes_need_not_be_installed() -> None:
-    sandbox = AsyncMock()
-    sandbox.exec.return_value = Result(0)
     language = Language("main.rs", ("target/main",), ("/bin/rustc",))
     with (
-        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock())),
-        patch.object(runs, "AsyncSandbox", return_value=sandbox),
+        patch.object(runs, "create_sandbox", return_value=(Mock(), Mock(), None)),
+        patch.object(commands, "run", return_value=Result(0)) as run_command,
+        patch.object(files, "write_with_parents"),
         patch.object(runs, "delete_quietly"),
     ):
         await runs.Run(Mock(), language, runs.Request("", "any")).judge(SharedSlots(2))
-    assert sandbox.exec.call_args_list[0].args[0][4:] == ["/bin/rustc"]
+    assert run_command.call_args_list[0].args[1][4:] == ["/bin/rustc"]

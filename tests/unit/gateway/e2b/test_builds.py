@@ -7,7 +7,6 @@ import io
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -15,6 +14,7 @@ import msgspec
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.operations import files
 from prism_contract.errors import NotFoundError, PrismError, QueueFullError
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.builds import Build, Builds
@@ -89,23 +89,16 @@ async def test_builds_that_start_at_the_same_time_have_a_limit_too(
 async def test_an_upload_that_grows_does_not_fill_the_disk_of_the_gateway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Files:
-        def __init__(self, *_: Any) -> None: ...
-
-        async def exists(self, _: str) -> bool:
-            return True
-
-        async def list(self, path: str) -> list[Any]:
-            return [SimpleNamespace(name="hash", path=f"{path}/hash", size_bytes=1)]
-
-    async def read_file(*_: Any) -> AsyncIterator[bytes]:
+    async def read_stream(*_: Any) -> AsyncIterator[pb.ReadFileResponse]:
         for _ in range(100):
-            yield bytes(1000)
+            yield pb.ReadFileResponse(data=bytes(1000))
 
-    monkeypatch.setattr(records, "AsyncFiles", Files)
-    monkeypatch.setattr(records, "read_file", read_file)
+    listed = [pb.FileInfo(path="/hash", size_bytes=1)]
+    monkeypatch.setattr(files, "find", AsyncMock())
+    monkeypatch.setattr(files, "list_directory", AsyncMock(return_value=listed))
+    monkeypatch.setattr(files, "read_stream", read_stream)
     monkeypatch.setattr(records, "FILES_BYTES_MAX", 10_000)
-    connection: Any = None
+    connection = Mock()
     with pytest.raises(RefusedError, match="too large"):
         await records.fetch_uploads(connection, [pb.Sandbox()], ["hash"], tmp_path)
     assert (tmp_path / "hash").stat().st_size <= 10_000

@@ -8,8 +8,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.files import AsyncFiles
+from prism_client.aio import file_watch
 from prism_client.aio.models import FileEvent
+from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams import archives
 from prism_contract.errors import (
     AlreadyExistsError,
@@ -28,7 +30,7 @@ DIRECTORY = pb.FileInfo(path="/a", type=pb.FILE_TYPE_DIRECTORY, owner="user", mo
 
 
 def call_with(*responses: object, user: str = "user") -> SandboxCall:
-    return SandboxCall(Mock(call=AsyncMock(side_effect=responses)), "sb-1", user)
+    return SandboxCall(SandboxRef(Mock(call=AsyncMock(side_effect=responses)), "sb-1"), user)
 
 
 @pytest.mark.parametrize(
@@ -45,7 +47,7 @@ def call_with(*responses: object, user: str = "user") -> SandboxCall:
 async def test_relative_paths_begin_in_the_home_directory(
     user: str, path: str, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(AsyncFiles, "read_bytes", AsyncMock(return_value=b"app:x:7:8::/app:sh\n"))
+    monkeypatch.setattr(files, "read", AsyncMock(return_value=b"app:x:7:8::/app:sh\n"))
     assert await call_with(user=user).resolve(path) == expected
 
 
@@ -65,8 +67,8 @@ async def test_root_writes_to_a_directory_that_its_owner_cannot_reach(
     denied = PrismError("denied", reason="FILE_EACCES")
     own = pb.FileInfo(path="/root/a", type=pb.FILE_TYPE_DIRECTORY, owner="user", mode=0o755)
     write = AsyncMock(return_value=pb.FileInfo(path="/root/a/b"))
-    monkeypatch.setattr(owners, "AsyncSandbox", lambda *_: AsyncMock())
-    monkeypatch.setattr(file_contents, "write_file", write)
+    monkeypatch.setattr(commands, "run", AsyncMock())
+    monkeypatch.setattr(files, "write_stream", write)
     call = call_with(denied, denied, own)
     await file_contents.upload(call, "/root/a/b", Headers([]), AsyncMock())
     assert write.call_args.args[1].user == ""
@@ -80,13 +82,13 @@ async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:
 
 async def test_a_watch_reports_lost_events(monkeypatch: pytest.MonkeyPatch) -> None:
     receive = AsyncMock(side_effect=[[], [FileEvent("overflow", "/a", is_directory=True)], None])
-    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock(receive=receive))
+    monkeypatch.setattr(file_watch, "FileEventStream", lambda *_: AsyncMock(receive=receive))
     messages = [each async for each in filesystem.watch(call_with(), {"path": "/a"})]
     assert messages[1:] == [{"filesystem": {"name": ".", "type": "EVENT_TYPE_WRITE"}}]
 
 
 async def test_a_poll_fails_if_its_watch_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock())
+    monkeypatch.setattr(file_watch, "FileEventStream", lambda *_: AsyncMock())
     monkeypatch.setattr(watchers, "_IDLE_TIMEOUT_S", -1)
     monkeypatch.setattr(watchers, "_POLL_TIMEOUT_S", 0)
     watches = watchers.Watchers()
@@ -100,7 +102,7 @@ async def test_an_invalid_mode_leaves_the_file_of_a_volume_unchanged(
 ) -> None:
     write = AsyncMock()
     monkeypatch.setattr(contents, "route", lambda *pair: pair)
-    monkeypatch.setattr(contents, "write_file", write)
+    monkeypatch.setattr(files, "write_stream", write)
     monkeypatch.setattr(contents, "project_of", Mock())
     monkeypatch.setattr(contents, "find_volume", AsyncMock())
     monkeypatch.setattr(contents.host, "open_volume", AsyncMock(return_value=pb.Sandbox()))
@@ -119,11 +121,11 @@ async def test_an_invalid_mode_leaves_the_file_of_a_volume_unchanged(
 async def test_the_user_of_an_image_gets_a_missing_home_directory(
     has_home: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(AsyncFiles, "read_bytes", AsyncMock(return_value=b"user:x:7:8::/app:sh"))
-    monkeypatch.setattr(AsyncFiles, "exists", AsyncMock(return_value=has_home))
+    monkeypatch.setattr(files, "read", AsyncMock(return_value=b"user:x:7:8::/app:sh"))
+    monkeypatch.setattr(files, "find", AsyncMock(return_value=DIRECTORY if has_home else None))
     send = AsyncMock(return_value=Mock(problems=[]))
     monkeypatch.setattr(archives, "send", send)
-    await users.add_user(Mock(), "sb-1")
+    await users.add_user(SandboxRef(Mock(), "sb-1"))
     written = []
     for call in send.call_args_list:
         with tarfile.open(fileobj=io.BytesIO(call.args[1].data)) as archive:
@@ -133,9 +135,10 @@ async def test_the_user_of_an_image_gets_a_missing_home_directory(
 
 async def test_the_node_resolves_the_parent_directories_in_a_link() -> None:
     link = pb.FileInfo(path="/bin/b", type=pb.FILE_TYPE_SYMLINK, link_target="../share")
-    files = {"/bin/b": link, "/bin/../share": DIRECTORY}  # /bin is a link to /usr/bin
-    connection = Mock(call=AsyncMock(side_effect=lambda _, request: files[request.path]))
-    found = await filesystem.get(SandboxCall(connection, "sb-1", "user"), {"path": "/bin/b"})
+    infos = {"/bin/b": link, "/bin/../share": DIRECTORY}  # /bin is a link to /usr/bin
+    connection = Mock(call=AsyncMock(side_effect=lambda _, request, __: infos[request.path]))
+    call = SandboxCall(SandboxRef(connection, "sb-1"), "user")
+    found = await filesystem.get(call, {"path": "/bin/b"})
     assert found["entry"]["type"] == "FILE_TYPE_DIRECTORY"
 
 
@@ -143,7 +146,7 @@ async def test_a_watch_survives_a_directory_that_a_file_has_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     receive = AsyncMock(side_effect=[[], [FileEvent("removed", "/a/b/c", False)], None])
-    monkeypatch.setattr(filesystem, "FileEventStream", lambda *_: AsyncMock(receive=receive))
+    monkeypatch.setattr(file_watch, "FileEventStream", lambda *_: AsyncMock(receive=receive))
     call = call_with(WrongStateError("not a directory", reason="FILE_ENOTDIR"))
     messages = [each async for each in filesystem.watch(call, {"path": "/a", "includeEntry": True})]
     assert messages[1:] == [{"filesystem": {"name": "b/c", "type": "EVENT_TYPE_REMOVE"}}]

@@ -25,7 +25,9 @@ class Project:
     def __init__(self, *sandboxes: str) -> None:
         self.sandboxes = sandboxes
 
-    async def call(self, method: Any, request: pb.GetSandboxRequest) -> pb.Sandbox:
+    async def call(
+        self, method: Any, request: pb.GetSandboxRequest, _timeout_s: object
+    ) -> pb.Sandbox:
         if request.sandbox not in self.sandboxes:
             raise NotFoundError("not found")
         return pb.Sandbox(spec=pb.SandboxSpec(labels=CREATED_BY_E2B))

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.operations import sandboxes
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError, UnreachableError
 from prism_contract.errors import (
@@ -33,10 +34,17 @@ ID = "sb-0123456789abcdef0123"
 PATH = f"/sandboxes/{ID}"
 
 
+def connect_to(call: AsyncMock) -> Mock:
+    """Return a connection to a cluster with one region, whose calls go to `call`."""
+    connection = MagicMock(call=call)
+    connection.to.return_value = connection
+    return connection
+
+
 async def ask(sandbox: pb.Sandbox, call: str, body: bytes = b"") -> Any:
     """Return the answer of a gateway whose cluster has one sandbox."""
     cluster = MagicMock()
-    cluster.connect().call = AsyncMock(return_value=sandbox)
+    cluster.connect.return_value = connect_to(AsyncMock(return_value=sandbox))
     settings = Settings(Mock(token=lambda *_: ""), AsyncMock(), "host", "localhost", True)
     method, url = call.split()
     path, _, query = url.partition("?")
@@ -94,25 +102,22 @@ async def test_connect_during_a_pause_waits_for_it_and_starts_the_sandbox(
     assert [call[0] for call in handle.method_calls] == ["start"]
 
 
-async def test_a_shorter_retention_does_not_delete_a_sandbox_that_another_api_has_stopped(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
+async def test_a_shorter_retention_does_not_delete_a_sandbox_that_another_api_has_stopped() -> None:
     sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED)
     sandbox.create_time.GetCurrentTime()
     sandbox.expire_time.FromSeconds(sandbox.create_time.seconds + 7200)
-    connection = AsyncMock()
+    connection = connect_to(AsyncMock())
     await lifecycle.set_retention(connection, sandbox, 86_400)
-    connection.call.assert_not_called()
+    assert [call.args[1].HasField("ttl") for call in connection.call.call_args_list] == [False]
 
 
 async def test_a_timeout_that_a_client_has_set_ends_with_the_pause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
+    monkeypatch.setattr(sandboxes, "pause", AsyncMock())
     sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
     sandbox.spec.labels.update(Record(pause_s=3600).to_labels() | end_label(time.time() + 60))
-    connection = AsyncMock()
+    connection = connect_to(AsyncMock())
     await lifecycle.pause(connection, sandbox, keeps_memory=True)
     sandbox.spec.labels.update(connection.call.call_args.args[1].labels)
     sandbox.ready_time.GetCurrentTime()
@@ -177,7 +182,7 @@ async def test_only_a_sandbox_whose_current_timeout_has_ended_is_paused(
     monkeypatch.setattr(lifecycle, "RegionWatch", watch)
     monkeypatch.setattr(lifecycle, "set_region", Mock())
     monkeypatch.setattr(lifecycle, "pause", pause)
-    connection = MagicMock(call=AsyncMock(side_effect=lambda _, request: current[request.sandbox]))
+    connection = connect_to(AsyncMock(side_effect=lambda _, request, __: current[request.sandbox]))
     await run_until_first_ends(
         check(), lifecycle.Pauser(Mock(find=lambda _: (connection, ""))).run()
     )
@@ -195,19 +200,18 @@ async def test_only_a_sandbox_whose_current_timeout_has_ended_is_paused(
 async def test_a_sandbox_that_runs_after_a_failed_pause_keeps_its_timeout(
     error: PrismError, state: pb.SandboxState, keeps_timeout: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handle = Mock(pause=AsyncMock(side_effect=error))
-    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(sandboxes, "pause", AsyncMock(side_effect=error))
     monkeypatch.setattr(lifecycle, "get_sandbox", AsyncMock(return_value=pb.Sandbox(state=state)))
     sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
     sandbox.expire_time.FromSeconds(int(time.time()) + 60)
-    connection = AsyncMock()
+    connection = connect_to(AsyncMock())
     with pytest.raises(type(error)):
         await lifecycle.pause(connection, sandbox, keeps_memory=True)
     assert (0 < connection.call.call_args.args[1].ttl.seconds <= 60) == keeps_timeout
 
 
 async def test_a_timeout_that_arrives_after_a_pause_is_removed_again() -> None:
-    connection = Mock(call=AsyncMock(return_value=pb.Sandbox(state=pb.SANDBOX_STATE_PAUSED)))
+    connection = connect_to(AsyncMock(return_value=pb.Sandbox(state=pb.SANDBOX_STATE_PAUSED)))
     running = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
     await lifecycle.set_timeout_deadline(connection, running, datetime.now(UTC))
     request = connection.call.call_args.args[1]
@@ -224,13 +228,13 @@ async def test_a_pause_during_an_upgrade_gives_the_longest_ttl(
     sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
     sandbox.expire_time.GetCurrentTime()
 
-    def update(_: object, request: pb.UpdateSandboxRequest) -> pb.Sandbox:
+    def update(_: object, request: pb.UpdateSandboxRequest, __: object) -> pb.Sandbox:
         if not request.ttl.seconds:
             raise refusal
         return sandbox
 
-    monkeypatch.setattr(lifecycle, "AsyncSandbox", lambda *_: AsyncMock())
-    connection = Mock(call=AsyncMock(side_effect=update))
+    monkeypatch.setattr(sandboxes, "pause", AsyncMock())
+    connection = connect_to(AsyncMock(side_effect=update))
     await lifecycle.pause(connection, sandbox, keeps_memory=True)
     assert connection.call.call_args.args[1].ttl.seconds == TTL_S_MAX
 
