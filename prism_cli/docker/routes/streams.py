@@ -178,7 +178,7 @@ async def _resize(call: Call, stream: ExecStream | None, what: str, *, has_termi
         raise DockerError(409, f"{what} is not running")
     size = window([call.number("h", 0), call.number("w", 0)])
     if has_terminal:  # otherwise the node would end the stream with an error
-        await stream.resize(size.rows, size.columns)
+        await stream.resize(*size)
     call.respond(200)
 
 

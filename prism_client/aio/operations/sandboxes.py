@@ -158,3 +158,9 @@ async def measure(
 
     await asyncio.gather(*map(ask, requests))
     return usages, errors
+
+
+async def probe(connection: Connection, timeout_s: float) -> None:
+    """Check that a control node serves calls for sandboxes. That needs no leader."""
+    request = pb.ListSandboxesRequest(page_size=1, consistency=pb.CONSISTENCY_STALE)
+    await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s)

@@ -28,6 +28,7 @@ from prism_gateway.e2b.settings import ENVD_VERSION
 from prism_gateway.e2b.templates.labels import Details, read_image
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_image
 from prism_gateway.e2b.templates.programs import image_unavailable_error
+from prism_client.aio.operations.reference import SandboxRef
 
 #: Size of the cache of image settings. The settings never change.
 _CACHE_SIZE: Final = 2000
@@ -134,7 +135,7 @@ async def copy_image(
     """
     options = {**options, "history": 0}
     async with AsyncSandbox(*await create_sandbox(connection, image, options)) as sandbox:
-        await commit_sandbox(connection, sandbox.id, name)
+        await commit_sandbox(SandboxRef(connection, sandbox.id), name)
 
 
 def _make_tag(image: image_pb2.Image, name: tuple[str, str], details: Details) -> Tag:
