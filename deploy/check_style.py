@@ -36,6 +36,15 @@ _OWN_BACKOFF: Final = re.compile(
 _OWN_BUCKET: Final = re.compile(r"_s\) \* [\w.]*(?:per_s|per_second|\brate)\b", re.IGNORECASE)
 #: The removal of the oldest entry of a dictionary.
 _OWN_EVICTION: Final = re.compile(r"(?:\bdel \S+\[|\.pop\()next\(iter\(|\.popitem\(last=False\)")
+#: The choice of an RPC. It needs no import, so the import rules cannot see it.
+_STUB: Final = re.compile(r"\bstubs\.\w|\.stubs\b|lambda (\w+): \1\.\w+\.[A-Z][a-z]+[A-Z]?")
+#: The packages that call the cluster as its clients.
+_CALLERS: Final = ("prism_cli", "prism_client", "prism_gateway")
+#: In these packages, only the operations, the transport below them, and relays may choose an RPC.
+_MAY_USE_STUBS: Final = re.compile(
+    r"prism_client/aio/(operations/|streams/|(connection|routing|direct|watching|exec|file_watch"
+    r"|copy_paths|forwarding|reverse_forwarding)\.py)|prism_gateway/(rest/|ports/tunnel\.py)"
+)
 #: They run on all systems, and only the daemons depend on cachetools.
 _CLIENT_PACKAGES: Final = ("prism_cli", "prism_client", "prism_contract", "prism_formats")
 #: Files that may contain these patterns, each with its reason.
@@ -210,6 +219,13 @@ def own_plumbing(source: str, *, has_cachetools: bool = True) -> Iterator[tuple[
             yield number, "use a cache of cachetools"
 
 
+def raw_stubs(source: str) -> Iterator[tuple[int, str]]:
+    """Like `problems`, for calls to the cluster that bypass the operations."""
+    for number, line in enumerate(source.split("\n"), 1):
+        if _STUB.search(line):
+            yield number, "call an operation of prism_client/aio/operations"
+
+
 def main(names: list[str]) -> int:
     status = 0
     for file in list(map(Path, names)) or source_files():
@@ -220,6 +236,8 @@ def main(names: list[str]) -> int:
             found += loop_subprocesses(source)
             if file.as_posix() not in _OWN_PLUMBING:
                 found += own_plumbing(source, has_cachetools=file.parts[0] not in _CLIENT_PACKAGES)
+        if file.parts[0] in _CALLERS and not _MAY_USE_STUBS.match(file.as_posix()):
+            found += raw_stubs(source)
         for number, advice in found:
             print(f"{file}:{number}: {advice}")
             status = 1

@@ -9,7 +9,7 @@ from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import CliError
-from prism_client.aio.batches import delete_sandboxes
+from prism_client.aio.operations.batches import delete_sandboxes
 from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.prism import AsyncPrism

@@ -13,8 +13,8 @@ from prism_cli.docker.tar import read_tar
 from prism_client.aio.binds import Bind, UncopiedError, is_same_disk, mark_disk
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
-from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.operations import commands, files, sandboxes
+from prism_client.aio.operations.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream, OnGap

@@ -20,8 +20,8 @@ from prism_cli.docker.images import Images
 from prism_cli.docker.networks import Networks
 from prism_cli.docker.state import ContainerState, Context
 from prism_cli.docker.values import allows_platform, find_by_prefix, is_set, new_id
-from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.batches import delete_all
 from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import list_sandboxes

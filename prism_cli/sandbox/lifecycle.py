@@ -22,8 +22,8 @@ from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, print_message
 from prism_cli.terminal.output import spinner, write_change, write_each
-from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.batches import delete_sandboxes
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.operations.sandboxes import Transition

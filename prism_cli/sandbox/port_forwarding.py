@@ -20,8 +20,8 @@ from prism_cli.terminal.output import write_each
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.waking import may_wake
 from prism_client.aio.reverse_forwarding import ReverseForwarder
-from prism_client.aio.waking import may_wake
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run

@@ -12,7 +12,7 @@ from prism_cli.terminal.errors import (
     print_message,
 )
 from prism_cli.terminal.progress import progress
-from prism_client.aio.batches import Batch
+from prism_client.aio.operations.batches import Batch
 from prism_client.aio.watching import report_refusals
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError

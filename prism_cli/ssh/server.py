@@ -17,10 +17,10 @@ from prism_cli.ssh.streams import StandardStreams
 from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
-from prism_client.aio.lifecycle import find_sandbox
+from prism_client.aio.operations.lifecycle import find_sandbox
 from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.reverse_forwarding import ReverseForwarder
-from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import get_latest
 from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError

@@ -18,10 +18,10 @@ from prism_cli.terminal.errors import format_error, print_message, printable
 from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.results import OutputLostError
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
-from prism_client.aio.waking import ensure_running
 from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
 from prism_contract.causes import ALL_RECOVERIES

@@ -15,7 +15,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.access import create_port_ticket
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.waking import may_wake, open_when_ready, wake
+from prism_client.aio.operations.waking import may_wake, open_when_ready, wake
 from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
 from prism_client.errors import ClientError

@@ -30,8 +30,8 @@ from prism_client.aio.grading_links import (
     real_paths,
 )
 from prism_client.aio.history_models import StepReference
-from prism_client.aio.lifecycle import delete_quietly, start_sandbox
 from prism_client.aio.operations.images import apply_snapshot, get_snapshot
+from prism_client.aio.operations.lifecycle import delete_quietly, start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.snapshot_files import list_changes, read_changes
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s

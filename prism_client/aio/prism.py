@@ -12,7 +12,6 @@ from typing import Literal, cast
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
-from prism_client.aio.batches import create_copies, delete_all
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.binds import ServiceBinds
@@ -20,10 +19,11 @@ from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import Submission, start_grader
 from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history
-from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import awaitable_context_manager
+from prism_client.aio.operations.batches import create_copies, delete_all
 from prism_client.aio.operations.images import new_request
+from prism_client.aio.operations.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.operations.regions import describe_unreachable, list_everywhere, list_regions
 from prism_client.aio.options import SandboxOptions, StageOptions, start_timeout_s
 from prism_client.aio.recordings import AsyncRecordings

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from prism_client.aio.histories import AsyncHistories
-from prism_client.aio.lifecycle import delete_quietly
+from prism_client.aio.operations.lifecycle import delete_quietly
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.arguments import check_texts

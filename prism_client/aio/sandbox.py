@@ -12,7 +12,6 @@ from prism.snapshot.v1 import snapshot_pb2
 from typing_extensions import Unpack
 
 from prism_client.aio.agents import find_resumption, run_resuming
-from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec, never_repeat
@@ -20,15 +19,21 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
 from prism_client.aio.histories import AsyncStep, read_history
-from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox, get_with_usage
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import commands, sandboxes
+from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.commands import OnDisconnect
 from prism_client.aio.operations.images import (
     commit_sandbox,
     create_snapshot,
     restore_sandbox,
+)
+from prism_client.aio.operations.lifecycle import (
+    create_sandbox,
+    delete_sandbox,
+    find_sandbox,
+    get_with_usage,
 )
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from prism_client.aio.lifecycle import find_sandbox, is_stopped_as_idle, start_again
+from prism_client.aio.operations.lifecycle import find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
 

@@ -18,8 +18,8 @@ from nemo_gym.sandbox.providers.base import (
 )
 
 from prism_client import AsyncSandbox, ClusterFaultError, ExecTimeoutError, InvalidArgumentError
-from prism_client.aio.lifecycle import delete_quietly
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.lifecycle import delete_quietly
 from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.faults import FaultLatch
 from prism_client.shells import bash_or_sh

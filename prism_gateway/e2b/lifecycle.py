@@ -21,8 +21,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
 from prism_client.aio.operations import sandboxes
-from prism_client.aio.operations.regions import RegionWatch
-from prism_client.aio.operations.regions import set_region
+from prism_client.aio.operations.regions import RegionWatch, set_region
 from prism_client.aio.watching import list_and_watch
 from prism_client.arguments import to_duration
 from prism_contract.errors import (

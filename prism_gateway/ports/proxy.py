@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.waking import open_when_ready, wake
+from prism_client.aio.operations.waking import open_when_ready, wake
 from prism_client.aio.watching import READY
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError

@@ -13,8 +13,8 @@ from typing import Annotated, Final, Literal, cast
 import msgspec
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import create_sandbox, delete_quietly
 from prism_client.aio.operations import commands, files
+from prism_client.aio.operations.lifecycle import create_sandbox, delete_quietly
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure

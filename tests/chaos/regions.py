@@ -19,8 +19,8 @@ from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import PrismError
-from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.batches import delete_all
 from tests.chaos.scenario import Scenario, scenario
 from tests.chaos.testbed import Testbed
 from tests.chaos.workload import counting

@@ -8,9 +8,9 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import PrismError
-from prism_client.aio.batches import create_sandboxes
 from prism_client.aio.copying import Copier
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.operations.batches import create_sandboxes
 from prism_client.spec_texts import misses_network
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.archive.parts import Part

@@ -35,9 +35,9 @@ from prism_client import (
     UnauthenticatedError,
     UnreachableError,
 )
-from prism_client.aio.batches import split_into_chunks
 from prism_client.aio.connection import Connection
-from prism_client.aio.waking import ensure_running
+from prism_client.aio.operations.batches import split_into_chunks
+from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.watching import READY, wait_until
 from prism_client.config import ClientConfig
 from prism_client.ports import WAKE

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.lifecycle import get_with_usage
+from prism_client.aio.operations.lifecycle import get_with_usage
 from prism_client.errors import UnreachableError
 
 SILENT = pb.Sandbox(state=pb.SANDBOX_STATE_READY, node_name="one")

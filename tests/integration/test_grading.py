@@ -19,8 +19,8 @@ from prism_client import (
     WrongStateError,
 )
 from prism_client.aio import grading
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations.images import get_snapshot
+from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.spec_texts import parse_network
 from tests import needs
 from tests.rigs.programs import ROOT

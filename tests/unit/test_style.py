@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.check_style import bare_thread_calls, own_plumbing, problems
+from deploy.check_style import bare_thread_calls, own_plumbing, problems, raw_stubs
 
 
 @pytest.mark.parametrize(
@@ -71,3 +71,15 @@ def test_a_new_copy_of_plumbing_is_refused(source: str, advice: str) -> None:
 @pytest.mark.parametrize("source", ["count = min(2 * count, 64)", "first = next(iter(rows))"])
 def test_code_that_resembles_plumbing_is_allowed(source: str) -> None:
     assert not list(own_plumbing(source))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "await connection.call(lambda stubs: stubs.nodes.GetNode, request)",
+        "download(connection, lambda it: it.sandboxes.ReadFile, request)",
+        "call = link.stubs.sandboxes",
+    ],
+)
+def test_a_front_end_that_chooses_an_rpc_is_refused(source: str) -> None:
+    assert [number for number, _ in raw_stubs(source)] == [1]

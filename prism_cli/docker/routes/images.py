@@ -22,7 +22,6 @@ from prism_cli.docker.routes import blanks
 from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters, format_time
 from prism_client.aio.binds import MARK
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations.images import (
     commit_disk,
     delete_image,
@@ -31,6 +30,7 @@ from prism_client.aio.operations.images import (
     pull_image,
     push_image,
 )
+from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError

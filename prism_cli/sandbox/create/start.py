@@ -26,8 +26,8 @@ from prism_cli.terminal.errors import (
 )
 from prism_cli.terminal.output import spinner, write_each
 from prism_cli.terminal.progress import Advance, progress
-from prism_client.aio.batches import Batch, create_sandboxes, delete_all
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.batches import Batch, create_sandboxes, delete_all
 from prism_client.aio.operations.images import apply_snapshot, get_snapshot
 from prism_client.aio.operations.projects import get_project
 from prism_client.aio.operations.sandboxes import create

@@ -16,7 +16,6 @@ from typing import Any, Final, TypedDict
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.building import cache
 from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context
@@ -26,14 +25,15 @@ from prism_client.aio.building.plan import Stage, make_plan, matches_platform, n
 from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
 from prism_client.aio.cleanup import CleanupStack
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.images import (
     commit_disk,
     get_image,
     import_image,
     list_images,
 )
+from prism_client.aio.operations.lifecycle import create_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.batches import delete_all
 from prism_client.aio.building.build import build_image
 from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.composing.binds import ServiceBinds
@@ -26,8 +25,9 @@ from prism_client.aio.composing.health import (
 )
 from prism_client.aio.composing.restarts import with_restarts
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.batches import delete_all
+from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.aio.operations.nodes import get_node
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.volumes import get_volume

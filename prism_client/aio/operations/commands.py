@@ -19,12 +19,14 @@ from prism_client.aio.results import (
 )
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.arguments import check_text
-from prism_client.arguments import check_texts
-from prism_client.arguments import encode_text
-from prism_client.arguments import positive_duration
-from prism_client.arguments import to_argv
-from prism_client.arguments import to_seconds
+from prism_client.arguments import (
+    check_text,
+    check_texts,
+    encode_text,
+    positive_duration,
+    to_argv,
+    to_seconds,
+)
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import CHUNK_BYTES_MAX

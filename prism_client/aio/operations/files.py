@@ -14,10 +14,8 @@ from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.arguments import check_text
-from prism_client.errors import UnreachableError
-from prism_client.errors import check_size
-from prism_contract.errors import NotFoundError
-from prism_contract.errors import PrismError
+from prism_client.errors import UnreachableError, check_size
+from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError

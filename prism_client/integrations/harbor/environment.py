@@ -14,11 +14,11 @@ from harbor.environments.base import ExecResult
 from harbor.models.task.config import NetworkPolicy
 
 from prism_client import AsyncSandbox, InvalidArgumentError, PrismError
-from prism_client.aio.batches import delete_all
 from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.copy_paths import resolve_local
+from prism_client.aio.operations.batches import delete_all
 from prism_client.compose.model import Project, Service
 from prism_client.integrations.harbor.commands import run_command
 from prism_client.integrations.harbor.definition import START_TIMEOUT_S, TaskDefinition

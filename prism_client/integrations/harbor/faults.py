@@ -9,8 +9,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import get_with_usage
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.lifecycle import get_with_usage
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import READY, condition_of
 from prism_client.compat import wait_for

@@ -20,9 +20,14 @@ from prism_client import AsyncExec, AsyncSandbox, NotFoundError, PrismError, San
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
-from prism_client.aio.lifecycle import create_sandbox, find_sandbox, is_stopped_as_idle, start_again
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.lifecycle import (
+    create_sandbox,
+    find_sandbox,
+    is_stopped_as_idle,
+    start_again,
+)
 from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.operations.snapshot_files import list_changes
 from prism_client.aio.options import SandboxOptions

@@ -16,7 +16,7 @@ from agents.sandbox.session.pty_types import (
 )
 
 from prism_client.aio.exec import AsyncExec
-from prism_client.aio.lifecycle import get_with_usage
+from prism_client.aio.operations.lifecycle import get_with_usage
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compat import wait_for
 from prism_client.integrations.faults import FaultLatch, is_in_recovery

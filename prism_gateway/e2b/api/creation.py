@@ -10,10 +10,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.operations import commands
-from prism_client.aio.operations.images import get_snapshot
-from prism_client.aio.operations.images import new_request
+from prism_client.aio.operations.images import get_snapshot, new_request
+from prism_client.aio.operations.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.regions import list_regions
 from prism_client.aio.options import SandboxOptions

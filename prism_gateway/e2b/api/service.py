@@ -11,9 +11,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route, Router
 
-from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import delete_sandbox
+from prism_client.aio.operations.batches import fork_sandbox, start_all
+from prism_client.aio.operations.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import condition_of, wait_for_start, wait_until

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.waking import ensure_running
+from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.watching import is_moving
 from prism_contract.errors import (
     InvalidArgumentError,

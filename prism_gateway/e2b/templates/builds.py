@@ -17,7 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import delete_sandbox
+from prism_client.aio.operations.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import (

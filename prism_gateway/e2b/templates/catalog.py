@@ -11,9 +11,10 @@ from cachetools import FIFOCache
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.models import to_datetime
 from prism_client.aio.operations.images import commit_sandbox, get_image, list_images
+from prism_client.aio.operations.lifecycle import create_sandbox
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, NotFoundError
@@ -28,7 +29,6 @@ from prism_gateway.e2b.settings import ENVD_VERSION
 from prism_gateway.e2b.templates.labels import Details, read_image
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_image
 from prism_gateway.e2b.templates.programs import image_unavailable_error
-from prism_client.aio.operations.reference import SandboxRef
 
 #: Size of the cache of image settings. The settings never change.
 _CACHE_SIZE: Final = 2000

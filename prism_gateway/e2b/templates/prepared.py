@@ -12,11 +12,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.images import save_snapshot
-from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.sandbox import reference_of
+from prism_client.aio.operations.lifecycle import start_sandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import wait_for_start
 from prism_client.arguments import to_duration
 from prism_contract.errors import PrismError

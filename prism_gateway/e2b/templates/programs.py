@@ -9,9 +9,9 @@ import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.operations import commands
 from prism_client.aio.operations.images import get_image
+from prism_client.aio.operations.lifecycle import create_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox

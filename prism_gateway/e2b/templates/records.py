@@ -14,11 +14,12 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations import files, sandboxes
+from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.options import SandboxOptions, make_request, to_duration
+from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.watching import READY, list_sandboxes, wait_until
+from prism_client.arguments import to_duration
 from prism_contract.errors import (
     AlreadyExistsError,
     InvalidArgumentError,

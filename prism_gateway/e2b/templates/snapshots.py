@@ -8,6 +8,7 @@ from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.images import create_snapshot, get_snapshot, list_snapshots
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.regions import ask_regions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.regions import HERE
@@ -71,8 +72,7 @@ class Snapshots:
                 field="memory",
             )
         saved = await create_snapshot(
-            connection,
-            sandbox.id,
+            SandboxRef(connection, sandbox.id),
             to_snapshot(name),
             request_id=request_id_of(request.headers),
             memory=False if memory is False else None,

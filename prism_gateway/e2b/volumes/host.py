@@ -11,8 +11,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.watching import READY, wait_until

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.connection import Connection
-from prism_client.aio.lifecycle import CLEANUP_TIMEOUT_S
+from prism_client.aio.operations.lifecycle import CLEANUP_TIMEOUT_S
 from prism_client.aio.operations.timeouts import COPY_TIMEOUT_S
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
