@@ -37,7 +37,7 @@ _OWN_BUCKET: Final = re.compile(r"_s\) \* [\w.]*(?:per_s|per_second|\brate)\b", 
 #: The removal of the oldest entry of a dictionary.
 _OWN_EVICTION: Final = re.compile(r"(?:\bdel \S+\[|\.pop\()next\(iter\(|\.popitem\(last=False\)")
 #: The choice of an RPC. It needs no import, so the import rules cannot see it.
-_STUB: Final = re.compile(r"\bstubs\.\w|\.stubs\b|lambda (\w+): \1\.\w+\.[A-Z][a-z]+[A-Z]?")
+_STUB: Final = re.compile(r"\bstubs\.\w|\.stubs\b|lambda (\w+): \1\.\w+\.[A-Z]\w+\b(?!\()")
 #: The packages that call the cluster as its clients.
 _CALLERS: Final = ("prism_cli", "prism_client", "prism_gateway")
 #: In these packages, only the operations, the transport below them, and relays may choose an RPC.

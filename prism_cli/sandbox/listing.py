@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from prism.node.v1 import node_pb2
 from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -27,6 +26,7 @@ from prism_cli.terminal.output import (
     write_record,
 )
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations.nodes import list_nodes
 from prism_client.aio.operations.regions import (
     RegionWatch,
     ask_regions,
@@ -116,10 +116,10 @@ class Listing:
         """Raise NotFoundError if the node does not exist, instead of showing an empty list."""
 
         async def has_node(connection: Connection, timeout_s: float) -> bool:
-            request = node_pb2.ListNodesRequest()
-            async for page in connection.pages(lambda s: s.nodes.ListNodes, request, timeout_s):
-                if any(self._node in (node.id, node.name) for node in page.nodes):
-                    return True
+            if any(
+                self._node in (it.id, it.name) for it in await list_nodes(connection, timeout_s)
+            ):
+                return True
             # A node that was removed can still have LOST sandboxes.
             lost = pb.ListSandboxesRequest(node=self._node, all_projects=self._all_projects)
             return bool((await list_sandboxes(connection, lost, timeout_s))[0])

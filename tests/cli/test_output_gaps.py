@@ -53,7 +53,7 @@ class Reader:
         self.shown += data
 
     async def docker_stream(self, start: pb.ExecStart) -> ExecStream:
-        box = Mock(connection=self.connection, sandbox=self.sandbox, _groups=[])
+        box = Mock(reference=SandboxRef(self.connection, self.sandbox.id), _groups=[])
         return await Box.start_exec(box, start)
 
 

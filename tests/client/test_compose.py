@@ -844,7 +844,8 @@ async def test_a_check_runs_at_its_start_interval_during_the_start_period(
 ) -> None:
     sleep = AsyncMock()
     monkeypatch.setattr("asyncio.sleep", sleep)
-    sandbox = Mock(exec=AsyncMock(side_effect=[*20 * [Mock(exit_code=1)], Mock(exit_code=0)]))
+    run = AsyncMock(side_effect=[*20 * [Mock(exit_code=1)], Mock(exit_code=0)])
+    monkeypatch.setattr("prism_client.aio.operations.commands.run", run)
     check = HealthCheck(("a",), 30, 30, 99, start_period_s, 1)
-    await wait_until_healthy(sandbox, Service("web"), check, "")
+    await wait_until_healthy(Mock(), Service("web"), check, "")
     assert max(each.args[0] for each in sleep.call_args_list) == longest_s

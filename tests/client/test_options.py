@@ -13,6 +13,7 @@ from prism_cli.sandbox.create import request, spec_file
 from prism_client import AsyncPrism, AsyncSandbox, AsyncSecrets
 from prism_client.aio import options
 from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
+from prism_client.options.apply import name_option
 from prism_client.spec_texts import describe_mount, parse_mount
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import inherit
@@ -64,9 +65,9 @@ def test_each_inherited_option_can_return_to_its_default() -> None:
 def test_errors_name_the_options_of_the_sdk() -> None:
     for field in set(pb.Limits.DESCRIPTOR.fields_by_name) - {"open_files_max"}:
         for place in ("spec.limits", "limits"):
-            option = options.name_option(f"{place}.{field}: must be 1").removesuffix(": must be 1")
+            option = name_option(f"{place}.{field}: must be 1").removesuffix(": must be 1")
             assert option in options.SandboxOptions.__annotations__
-    assert options.name_option("sandbox a: has no disk") == "sandbox a: has no disk"
+    assert name_option("sandbox a: has no disk") == "sandbox a: has no disk"
     for name in ("cpu", "reserved_cpu", "memory", "ttl"):
         with pytest.raises(InvalidArgumentError, match=f"^{name}: "):
             options.make_request("host", {name: "x"})

@@ -139,11 +139,13 @@ async def test_a_skipped_ca_bundle_is_logged(caplog: pytest.LogCaptureFixture) -
     assert "too large" in caplog.text
 
 
-def test_a_long_output_for_smolagents_keeps_both_ends() -> None:
+def test_a_long_output_for_smolagents_keeps_both_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    process = MagicMock()
+    monkeypatch.setattr("prism_client.aio.operations.commands.start", AsyncMock())
+    monkeypatch.setattr("prism_client.Exec", Mock(return_value=process))
     # Importing the package would need smolagents.
     module = runpy.run_path(str(Path(scores.__file__).with_name("smolagents") / "session.py"))
-    sandbox = MagicMock()
     output = Mock(stream="stderr", data=b"first" + bytes(2 << 20) + b"last")
-    sandbox.start_exec().__iter__.return_value = [output]
+    process.__iter__.return_value = [output]
     with pytest.raises(module["SessionEndedError"], match=r"^first\x00+last"):
-        module["PythonSession"](sandbox)._run("")
+        module["PythonSession"](Mock())._run("")

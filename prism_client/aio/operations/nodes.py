@@ -19,9 +19,9 @@ _MEASURE_TIMEOUT_S: Final = 5.0
 _IN_FLIGHT_MAX: Final = 64
 
 
-async def list_nodes(connection: Connection) -> list[pb.Node]:
+async def list_nodes(connection: Connection, timeout_s: float | None = None) -> list[pb.Node]:
     """Return all nodes."""
-    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, pb.ListNodesRequest())
+    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, pb.ListNodesRequest(), timeout_s)
     return [each async for page in pages for each in page.nodes]
 
 

@@ -54,7 +54,7 @@ from prism_daemon_base import caller, tokens
 from prism_daemon_base.grpc_server.call_guard import set_caller
 from tests.rigs.leader import CALL, Leader
 from tests.rigs.state_builders import create
-from tests.unit.control.api.test_repeated_deletes import CREATES
+from tests.unit.control.api.named_objects import CREATES
 
 Handler = Callable[[Any], Awaitable[Any]]
 
