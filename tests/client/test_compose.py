@@ -616,7 +616,7 @@ async def test_a_health_check_that_an_outage_has_held_up_does_not_count(
 async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:
     os.mkfifo(directory / "pipe")
     sandbox = AsyncMock()
-    await copy_files(AsyncMock(), sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
+    await copy_files(sandbox, read_one(directory, "volumes: ['.:/app', /app/conf]"))
     sandbox.files.upload.assert_awaited_once()
 
 
@@ -779,18 +779,20 @@ class _Cluster:
         self._region = region
         self._volumes = volumes
         self.created: list[pb.SandboxSpec] = []
+        self.created_in: list[str] = []
         self.deleted_in: list[str] = []
 
-    async def start(self, project: Project) -> None:
+    async def start(self, project: Project, region: str = "") -> None:
         async def call(connection: Connection, _method: Any, request: Any, *_: Any) -> Any:
             return self._answer(connection.config.region, request)
 
         with patch.object(Connection, "call", call):
-            await start.start_project(Connection(ClientConfig()), project, {})
+            await start.start_project(Connection(ClientConfig(region=region)), project, {})
 
     def _answer(self, region: str, request: Any) -> Any:
         if isinstance(request, pb.CreateSandboxRequest):
             self.created.append(request.spec)
+            self.created_in.append(region)
             return pb.Sandbox(id="sb-1", region=self._region, state=pb.SANDBOX_STATE_READY)
         if isinstance(request, pb.BatchDeleteSandboxesRequest):
             self.deleted_in.append(region)
@@ -810,6 +812,18 @@ async def test_a_service_is_started_and_deleted_in_the_region_of_its_sandbox() -
     with pytest.raises(ComposeError, match="the node has arm64"):
         await cluster.start(Project("shop", (Service("web", "app", architecture="amd64"),)))
     assert cluster.deleted_in == ["west"]
+
+
+@pytest.mark.parametrize(
+    ("may_pull", "chosen", "sent"),
+    [(False, "", "here"), (False, "any", "here"), (False, "eu-*", "eu-*"), (True, "", "")],
+)
+async def test_a_service_that_may_not_pull_stays_in_the_region_that_has_its_image(
+    may_pull: bool, chosen: str, sent: str
+) -> None:
+    cluster = _Cluster(chosen)
+    await cluster.start(Project("shop", (Service("web", "app", may_pull=may_pull),)), chosen)
+    assert cluster.created_in == [sent]
 
 
 @pytest.mark.parametrize(

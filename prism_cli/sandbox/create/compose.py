@@ -12,8 +12,8 @@ from prism_cli.terminal.output import write_each
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations import sandboxes
-from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
+from prism_client.aio.sandbox import reference_of
 from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.model import Project
 from prism_client.compose.reader import read_project
@@ -55,14 +55,12 @@ async def _start(
     connection: Connection, project: Project, options: SandboxOptions
 ) -> list[pb.Sandbox]:
     started = await start_project(connection, project, options, _show)
-    return [await _get(connection, each.region, each.id) for each in started.values()]
-
-
-async def _get(connection: Connection, region: str, sandbox_id: str) -> pb.Sandbox:
-    connection = connection.in_region(region) if region else connection
-    sandbox = await sandboxes.get(SandboxRef(connection, sandbox_id))
-    sandbox.region = sandbox.region or region
-    return sandbox
+    records = []
+    for sandbox in started.values():
+        record = await sandboxes.get(reference_of(sandbox))
+        record.region = record.region or sandbox.region
+        records.append(record)
+    return records
 
 
 def _show(text: str) -> None:

@@ -9,9 +9,8 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 
-from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.arguments import encode_text
 from prism_client.compose.model import ComposeError, CopiedFile, Service
 from prism_client.spec_texts import parse_mount
@@ -20,7 +19,7 @@ from prism_contract.threads import run_in_thread
 from prism_formats.archive.parts import Part
 
 
-async def copy_files(connection: Connection, sandbox: AsyncSandbox, service: Service) -> None:
+async def copy_files(sandbox: AsyncSandbox, service: Service) -> None:
     """Copy the bound files and directories, the secrets and the configs of a service.
 
     Raises:
@@ -34,7 +33,7 @@ async def copy_files(connection: Connection, sandbox: AsyncSandbox, service: Ser
         target = file.target
         try:
             if isinstance(source, str) or file.mode is not None:
-                await _write(connection, sandbox, file)
+                await _write(sandbox, file)
             elif source.is_dir():
                 below = [
                     path.removeprefix(f"{target}/")
@@ -48,19 +47,17 @@ async def copy_files(connection: Connection, sandbox: AsyncSandbox, service: Ser
             raise ComposeError(f"services.{service.name}: {target}: {error}") from None
 
 
-async def make_working_directory(
-    connection: Connection, sandbox: AsyncSandbox, service: Service
-) -> None:
+async def make_working_directory(sandbox: AsyncSandbox, service: Service) -> None:
     """Create the `working_dir` of a service for its user, if it is missing."""
     path = posixpath.normpath(service.working_dir)
     if not service.working_dir or await sandbox.files.exists(path):
         return
     await sandbox.files.make_directory(path)
     if service.user:
-        await _put(connection, sandbox, path, 0o755, service.user, None)
+        await _put(sandbox, path, 0o755, service.user, None)
 
 
-async def _write(connection: Connection, sandbox: AsyncSandbox, file: CopiedFile) -> None:
+async def _write(sandbox: AsyncSandbox, file: CopiedFile) -> None:
     """Write a secret or a config."""
     source = file.source
     if isinstance(source, str):
@@ -70,19 +67,12 @@ async def _write(connection: Connection, sandbox: AsyncSandbox, file: CopiedFile
     mode = 0o444 if file.mode is None else file.mode
     if file.owner:
         await sandbox.files.make_directory(posixpath.dirname(file.target))
-        await _put(connection, sandbox, file.target, mode, file.owner, data)
+        await _put(sandbox, file.target, mode, file.owner, data)
     else:
         await sandbox.files.write(file.target, data, mode=mode)
 
 
-async def _put(
-    connection: Connection,
-    sandbox: AsyncSandbox,
-    path: str,
-    mode: int,
-    owner: str,
-    data: bytes | None,
-) -> None:
+async def _put(sandbox: AsyncSandbox, path: str, mode: int, owner: str, data: bytes | None) -> None:
     """Write a file of another user, or without data a directory. A command may lack the rights."""
     directory, name = posixpath.split(path)
     entry = tarfile.TarInfo(name)
@@ -97,6 +87,7 @@ async def _put(
         for start in range(0, len(archive), CHUNK_BYTES_MAX):
             yield Part(archive[start : start + CHUNK_BYTES_MAX])
 
+    connection = reference_of(sandbox).connection
     result = await run_copy(
         connection, lambda it: it.upload_parts(parts, sandbox.id, directory, owner=owner)
     )

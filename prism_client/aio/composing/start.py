@@ -29,14 +29,9 @@ from prism_client.aio.operations import commands
 from prism_client.aio.operations.batches import delete_all
 from prism_client.aio.operations.lifecycle import start_sandbox
 from prism_client.aio.operations.nodes import get_node
-from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.volumes import get_volume
-from prism_client.aio.options import (
-    SandboxOptions,
-    make_request,
-    start_timeout_s,
-)
-from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
+from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_client.containers.commands import merge_command
 from prism_client.options.table import BUILD_OPTIONS
@@ -49,6 +44,7 @@ from prism_contract.limits import (
     RESERVED_MEMORY_DIVISOR,
 )
 from prism_contract.names import NODE_LABEL
+from prism_contract.regions import ANY
 
 #: Labels of all sandboxes of a project.
 PROJECT_LABEL: Final = "compose"
@@ -155,8 +151,6 @@ class _Start:
         self._on_create = on_create
         self._on_binds = on_binds
         self.sandboxes: dict[str, AsyncSandbox] = {}
-        #: The connection to the region of each service's sandbox.
-        self._connections: dict[str, Connection] = {}
         #: The volumes that exist under their old names; see `Project.old_volume_names`.
         self._old_volumes: dict[str, str] = {}
         #: Image of each service that was built.
@@ -253,7 +247,10 @@ class _Start:
         """Create the sandbox of a service, and copy its files into it."""
         options = self._options_of(service)
         image = self._built.get(service.name, service.image)
+        connection = self._connection
         if not service.may_pull and image != "host":
+            if connection.config.region in ("", ANY):  # another region would pull the image
+                connection = connection.in_one_region()
             try:
                 await read_image(self._connection, image)
             except NotFoundError as error:
@@ -271,26 +268,25 @@ class _Start:
                 self._segments[name] for name in service.networks
             )
         timeout_s = start_timeout_s(options)
-        created = await start_sandbox(self._connection, request, timeout_s, self._on_create)
-        sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
-        connection = self._connections[service.name] = self._connection.to(created[1])
+        _, record = await start_sandbox(connection, request, timeout_s, self._on_create)
+        sandbox = self.sandboxes[service.name] = AsyncSandbox(self._connection, record)
         if service.architecture:
-            await self._check_architecture(service, created[1].node_id)
+            await self._check_architecture(service, record)
         if self._on_binds is not None and service.writable_binds:
             bound = {each.target for each in service.writable_binds}
             others = tuple(each for each in service.files if each.target not in bound)
-            await copy_files(connection, sandbox, replace(service, files=others))
-            binds = ServiceBinds(*created, service)
+            await copy_files(sandbox, replace(service, files=others))
+            binds = ServiceBinds(self._connection, record, service)
             await binds.push()
             self._on_binds(binds)
         else:
-            await copy_files(connection, sandbox, service)
-        await make_working_directory(connection, sandbox, service)
+            await copy_files(sandbox, service)
+        await make_working_directory(sandbox, service)
         if request.spec.seal or any(mount.seal for mount in request.spec.mounts):
             await sandbox.restart()
 
-    async def _check_architecture(self, service: Service, node_id: str) -> None:
-        node = await get_node(self._connections[service.name], node_id)
+    async def _check_architecture(self, service: Service, record: pb.Sandbox) -> None:
+        node = await get_node(self._connection.to(record), record.node_id)
         if node.architecture != service.architecture:
             raise ComposeError(
                 f"services.{service.name}.platform: {service.architecture} is not supported: the "
@@ -300,13 +296,12 @@ class _Start:
     async def run(self, service: Service, waits_for_quiet: bool) -> None:
         """Start the command of a service after its dependencies, and wait until it is healthy."""
         sandbox = self.sandboxes[service.name]
-        connection = self._connections[service.name]
         for name, condition in service.depends_on.items():
             await self._wait_for(service, name, condition)
         settings: dict[str, Any] = {}
         if service.image != "host":
             image = self._built.get(service.name, service.image)
-            settings = await read_image(connection, image)
+            settings = await read_image(reference_of(sandbox).connection, image)
         entrypoint, command = merge_command(settings, service.entrypoint, service.command)
         argv = [*entrypoint, *command]
         self._exec_ids[service.name] = await self._start_command(service, sandbox, argv, settings)
@@ -360,8 +355,7 @@ class _Start:
         if service.restart.name != "no":
             request.listed_argv[:] = argv
             request.argv[:] = with_restarts(argv, service.restart, settings.get("Env") or ())
-        reference = SandboxRef(self._connections[service.name], sandbox.id)
-        stream = await commands.open_stream(reference, request)
+        stream = await commands.open_stream(reference_of(sandbox), request)
         stream.close()
         return stream.exec_id
 
@@ -373,8 +367,8 @@ class _Start:
     async def delete(self) -> None:
         """Delete all sandboxes. Errors are ignored, so that they do not hide the original error."""
         ids = defaultdict[Connection, list[str]](list)
-        for name, sandbox in self.sandboxes.items():
-            ids[self._connections[name]].append(sandbox.id)
+        for sandbox in self.sandboxes.values():
+            ids[reference_of(sandbox).connection].append(sandbox.id)
         for connection, sandbox_ids in ids.items():
             with suppress(PrismError):
                 await delete_all(connection, sandbox_ids)
