@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -101,7 +102,8 @@ class PrismEnvironment(TaskDefinition):
             project, self._volumes = own_volumes(project, name)
             self._policy_services = [each.name for each in project.services if follows_policy(each)]
             self._services = {each.name: self._complete(each) for each in project.services}
-            await self._start_services(Project(name, tuple(self._services.values())))
+            services = tuple(self._services.values())
+            await self._start_services(replace(project, name=name, services=services))
             self._is_start_unfinished = False
             note_sandboxes(self.context_id, [self.sandbox, *self._sandboxes.values()])
             if workdir := self.task_env_config.workdir:
