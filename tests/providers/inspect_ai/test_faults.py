@@ -8,7 +8,9 @@ from inspect_ai.dataset import Sample
 from inspect_ai.scorer import Score, Scorer, accuracy, scorer
 from inspect_ai.util import sandbox
 
-from prism_client import AsyncSandbox, Result, SandboxRestoredError
+from prism_client import Result, SandboxRestoredError
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 
 
 @scorer(metrics=[accuracy()])
@@ -28,14 +30,14 @@ def test_a_scorer_cannot_turn_a_fault_into_a_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retries: int
 ) -> None:
     faults = [SandboxRestoredError("a server is lost")]
-    original = AsyncSandbox.exec
+    original = commands.run
 
-    async def fail_once(self: AsyncSandbox, command: list[str], **options: object) -> Result:
+    async def fail_once(reference: SandboxRef, command: list[str], **options: object) -> Result:
         if command == ["echo", "test"] and faults:
             raise faults.pop()
-        return await original(self, command, **options)
+        return await original(reference, command, **options)
 
-    monkeypatch.setattr(AsyncSandbox, "exec", fail_once)
+    monkeypatch.setattr(commands, "run", fail_once)
     task = Task([Sample("Work.")], solver=[], scorer=careless(), sandbox="prism")
     options = {"log_dir": str(tmp_path), "display": "none", "retry_on_error": retries}
     [log] = eval(task, model="mockllm/model", **options)

@@ -8,7 +8,8 @@ import pytest
 from inspect_ai.util import SandboxEnvironment
 from inspect_ai.util._sandbox.self_check import *  # noqa: F403
 
-from prism_client import AsyncSandbox
+from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.integrations.inspect_ai import PrismSandboxEnvironment
 
 #: As root, no file is protected: these expect that permissions are enforced.
@@ -51,12 +52,12 @@ async def test_nul_in_a_command_is_an_error_for_the_model(sandbox_env: SandboxEn
 
 
 async def test_a_service_needs_no_shell(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = AsyncSandbox.exec
+    run = commands.run
 
-    def run_without_shell(sandbox: AsyncSandbox, command: list[str], **options: Any) -> Any:
+    def run_without_shell(sandbox: SandboxRef, command: list[str], **options: Any) -> Any:
         return run(sandbox, [each.replace("/bin/sh", "/missing") for each in command], **options)
 
-    monkeypatch.setattr(AsyncSandbox, "exec", run_without_shell)
+    monkeypatch.setattr(commands, "run", run_without_shell)
     environments = await PrismSandboxEnvironment.sample_init("check", None, {})
     try:
         assert (await environments["default"].exec(["pwd"])).stdout == "/\n"
