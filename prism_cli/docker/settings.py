@@ -132,7 +132,10 @@ def _to_spec(host: HostConfig) -> pb.SandboxSpec:
     try:
         return make_spec(host.to_options())
     except InvalidArgumentError as error:
-        raise DockerError(400, error.message) from None
+        text = error.message
+        if error.field == "runtime":  # programs recognize Docker's text, and try another runtime
+            text = f"unknown or invalid runtime name: {host.runtime}"
+        raise DockerError(400, text) from None
 
 
 def read_restart_policy(host: Fields) -> RestartPolicy:

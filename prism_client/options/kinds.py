@@ -49,8 +49,6 @@ class Shape(Enum):
     PAIRS = auto()
     #: A mapping of texts to numbers.
     COUNTS = auto()
-    #: A mapping of names to paths. Flags and files write each pair as NAME:PATH.
-    PATHS = auto()
 
 
 class Kind(NamedTuple):
@@ -166,6 +164,20 @@ def _devices(name: str, counts: Any) -> dict[str, int]:
     }
 
 
+def _volumes(name: str, given: Any) -> list[pb.VolumeMount]:
+    """Take the SDK's paths by name, or texts NAME:PATH, which can mount one volume twice."""
+    if not isinstance(given, list):
+        return parse_volumes(check_texts(name, given) or {})
+    mounts = []
+    for each in given:
+        volume, colon, path = check_text(name, each).partition(":")
+        if not colon or not volume:
+            advice = "write NAME:PATH, such as data:/data"
+            raise InvalidArgumentError(f"{shorten(each)} is not a volume; {advice}")
+        mounts += parse_volumes({volume: path})
+    return mounts
+
+
 SWITCH: Final = Kind(Shape.SWITCH, "", _switch)
 #: A switch that sets a label.
 LABEL_SWITCH: Final = Kind(Shape.SWITCH, "", lambda name, it: _switch(name, it) and "true")
@@ -189,6 +201,4 @@ READY_CHECK: Final = Kind(Shape.QUANTITY, "PORT|COMMAND", _ready_check)
 PUBLIC_PORTS: Final = Kind(Shape.NUMBERS, "PORT", _public_ports, limits=_PORT_RANGE)
 PAIRS: Final = Kind(Shape.PAIRS, "KEY=VALUE", check_texts)
 DEVICES: Final = Kind(Shape.COUNTS, "KIND[=N]", _devices)
-VOLUMES: Final = Kind(
-    Shape.PATHS, "NAME:PATH[:ro]", lambda name, it: parse_volumes(check_texts(name, it) or {})
-)
+VOLUMES: Final = Kind(Shape.TEXTS, "NAME:PATH[:ro]", _volumes)

@@ -36,7 +36,7 @@ _VALUES: dict[str, tuple[list[Any], list[Any]]] = {
     "PORT|COMMAND": ([8000, "test -e /ready"], []),
     "KEY=VALUE": ([{"a": "1", "b.c/d": "x=y"}], []),
     "KIND[=N]": ([{"a.b/c": 2}], [{"a.b/c": 10**8}]),
-    "NAME:PATH[:ro]": ([{"a": "/a", "b": "/b:ro"}], [{"a": "a"}, {"a": "/a:fast"}]),
+    "NAME:PATH[:ro]": (["a:/a", "b:/b:ro"], ["a", ":/a", "a:a", "a:/a:fast"]),
     "OPTION": (["cpu", "env.A"], ["tll"]),
     "PATH[:OPTIONS]": (["/t:size=1m,exec"], ["/t:fast"]),
     "NAME=SOFT[:HARD]": (["nofile=7:9"], ["nofile", f"nofile={2**63}"]),
@@ -92,10 +92,9 @@ def _from_prismctl(words: list[str], stdin: str = "") -> _Request | None:
     return request
 
 
-def _items(option: Option, value: Any) -> list[Any]:
+def _items(value: Any) -> list[Any]:
     if isinstance(value, dict):
-        separator = ":" if option.kind.shape is Shape.PATHS else "="
-        return [f"{key}{separator}{each}" for key, each in value.items()]
+        return [f"{key}={each}" for key, each in value.items()]
     return value if isinstance(value, list) else [value]
 
 
@@ -104,17 +103,13 @@ def _from_flags(given: dict[str, Any]) -> _Request | None:
         [
             OPTIONS[name].flag + ("" if item is True else f"={item}")
             for name, value in given.items()
-            for item in _items(OPTIONS[name], value)
+            for item in _items(value)
         ]
     )
 
 
 def _from_file(given: dict[str, Any]) -> _Request | None:
-    keys = {
-        name: _items(OPTIONS[name], value) if OPTIONS[name].kind.shape is Shape.PATHS else value
-        for name, value in given.items()
-    }
-    return _from_prismctl(["-f", "-"], json.dumps(keys))
+    return _from_prismctl(["-f", "-"], json.dumps(given))
 
 
 def _service(keys: dict[str, Any], **top: Any) -> Service:
@@ -262,6 +257,20 @@ def test_compose_and_docker_refuse_the_same_settings(keys: Any, host: Any) -> No
         _service(keys)
     with pytest.raises(DockerError):
         _container({"HostConfig": host})
+
+
+@pytest.mark.parametrize("read", [_from_flags, _from_file])
+def test_prismctl_mounts_one_volume_at_two_paths(read: Any) -> None:
+    expected = [
+        *make_request("host", {"volumes": {"data": "/in:ro"}}).spec.volumes,
+        *make_request("host", {"volumes": {"data": "/out"}}).spec.volumes,
+    ]
+    assert list(read({"volumes": ["data:/in:ro", "data:/out"]}).spec.volumes) == expected
+
+
+def test_an_unknown_runtime_has_the_message_of_docker() -> None:
+    with pytest.raises(DockerError, match="unknown or invalid runtime name: nvidia"):
+        _container({"HostConfig": {"Runtime": "nvidia"}})
 
 
 @pytest.mark.parametrize(

@@ -89,8 +89,6 @@ def read_flags(given: Mapping[str, Any]) -> dict[str, Any]:
             options[name] = parse_pairs(value, option.flag, _EXAMPLES.get(name, "a=b"))
         elif option.kind.shape is Shape.COUNTS:
             options[name] = _read_counts(value, option)
-        elif option.kind.shape is Shape.PATHS:
-            options[name] = read_paths(value, option)
         else:
             options[name] = value
     return options
@@ -107,20 +105,6 @@ def _read_counts(texts: list[str], option: Option) -> dict[str, int]:
             raise flag_error(option, f"{shorten(text)} {problem}; {advice}")
         counts[kind] = parse_integer(number or "1")
     return counts
-
-
-def read_paths(texts: list[str], option: Option) -> dict[str, str]:
-    """Return the path for each name, from texts NAME:PATH. Raises a BadParameter."""
-    paths: dict[str, str] = {}
-    for text in texts:
-        name, colon, path = text.partition(":")
-        if not colon or not name:
-            advice = "write NAME:PATH, such as data:/data"
-            raise flag_error(option, f"{shorten(text)} is not a {option.singular}; {advice}")
-        if name in paths:
-            raise flag_error(option, f"{shorten(name)} is given twice")
-        paths[name] = path
-    return paths
 
 
 def flag_error(option: Option, problem: str) -> typer.BadParameter:

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import typer
 
-from prism_cli.sandbox.create.flags import read_paths
 from prism_cli.terminal import quantities
 from prism_client.options.kinds import Shape
 from prism_client.options.table import OPTIONS, Option
@@ -284,7 +283,6 @@ _READERS: Final[dict[Shape, Callable[[Any], Any]]] = {
     Shape.NUMBERS: _integers,
     Shape.PAIRS: _pairs,
     Shape.COUNTS: _counts,
-    Shape.PATHS: lambda value: read_paths(_texts(value), OPTIONS["volumes"]),
 }
 #: The keys of the file, each with the shape of its value.
 _KEYS: Final = {
