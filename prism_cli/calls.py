@@ -48,11 +48,8 @@ def remove_each(
 ) -> None:
     """Remove objects, and print the name of each one that was removed.
 
-    Args:
-        settings: The global options.
-        names: The names of the objects.
-        remove: Removes one object. Returns whether anything was removed, and the nodes that failed;
-            or None, if it raises each failure.
+    `remove` removes one object. It returns whether anything was removed, and the nodes that failed;
+    or None, if it raises each failure.
 
     Raises:
         Exit: Something could not be removed.

@@ -290,10 +290,8 @@ class Container(ContainerState):
     async def kill(self, signal: int, *, may_defer: bool = False) -> None:
         """Send a signal to the command. After SIGKILL, wait for its end.
 
-        Args:
-            signal: The number of the signal.
-            may_defer: Whether to return although the command has not got the signal yet. It then
-                gets the signal if a recovery starts it again.
+        With `may_defer`, return although the command has not got the signal yet. It then gets the
+        signal if a recovery starts it again.
 
         Raises:
             DockerError: The container does not run, or its command did not get the signal.

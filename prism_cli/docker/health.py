@@ -34,9 +34,8 @@ class Health:
 
     def __init__(self, check: HealthCheck, config: Mapping[str, Any]) -> None:
         self.settings = check
-        argv = check.argv
         self._start = commands.describe(
-            argv,
+            check.argv,
             cwd=config["WorkingDir"],
             user=config["User"],
             timeout=check.timeout_s,

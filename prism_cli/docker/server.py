@@ -65,11 +65,7 @@ async def run_engine(
 ) -> int:
     """Serve until the program ends or, if there is none, until a signal. Return the exit status.
 
-    Args:
-        settings: The global options.
-        options: The options of all sandboxes.
-        path: The path of the socket. If None, the socket is created in a new directory.
-        argv: The program.
+    `options` apply to all sandboxes. Without a `path`, the socket is created in a new directory.
     """
     template = make_request(options)
     build_options = {name: options[name] for name in BUILD_OPTIONS if name in options}

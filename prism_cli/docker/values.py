@@ -82,12 +82,7 @@ def _is_empty(value: Any) -> bool:
 
 
 class Filters:
-    """The parameter `filters` of a list.
-
-    Args:
-        call: The request.
-        known: The names of the filters that this list supports.
-    """
+    """The parameter `filters` of a list. `known` has the filters that the list supports."""
 
     def __init__(self, call: Call, known: Iterable[str]) -> None:
         self._values: dict[str, list[str]] = {}

@@ -36,7 +36,7 @@ from prism_client.aio.operations.histories import (
 )
 from prism_client.aio.operations.snapshot_files import read_changes
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import iterate, run
+from prism_client.sync.event_loop import iterate
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
 from prism_contract.numerals import parse_decimal
@@ -154,7 +154,7 @@ def _show_step(output: Format, client: Client, history: pb.History, number: int)
     sys.stdout.flush()  # the node may need time for the diff, or fail
     if step.changed_count and step.previous_snapshot:
         with spinner("comparing the files"):
-            patch = run(_read_patch(client.connection, step))
+            patch = client.run(_read_patch, step)
         if patch:
             sys.stdout.write(views.block("Diff", patch[:_PATCH_BYTES_MAX]))
         if len(patch) > _PATCH_BYTES_MAX:

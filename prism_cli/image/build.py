@@ -17,7 +17,6 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_formats.archive import links
 
 _Directory = Annotated[
@@ -107,7 +106,7 @@ def build(
         "run_timeout": run_timeout or 0,
     }
     with Client(settings.client_config()) as client:
-        built = run(build_image(client.connection, directory, tag, build_options, sandbox_options))
+        built = client.run(build_image, directory, tag, build_options, sandbox_options)
         check_recording(client, spec.downloads)
     write_change(settings.format, built, name_of(built))
 

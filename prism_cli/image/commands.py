@@ -131,8 +131,7 @@ def ls(
     even while their nodes are unreachable. Other images are a cache of their registries. An image
     without a name was removed or replaced, and is deleted after its last sandbox or snapshot.
     """
-    with Client(settings.client_config()) as client:
-        images, failures = run(list_images(client.connection, node, with_unnamed=True))
+    images, failures = run_once(settings, list_images, node, with_unnamed=True)
     write_list(
         settings.format,
         images,
@@ -305,8 +304,7 @@ def _import_data_set(
 def _open_archive(path: str) -> Iterator[tuple[IO[bytes], int | None]]:
     """Open a file, and yield it with its size; None if the size is not known.
 
-    Args:
-        path: The file; `-` is standard input.
+    The path `-` is standard input.
 
     Raises:
         BadParameter: The file cannot be read.

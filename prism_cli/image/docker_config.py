@@ -15,11 +15,7 @@ from prism_formats.archive import links
 
 
 def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
-    """Return the credentials of a file.
-
-    Args:
-        path: The file.
-        registry: The registry whose credentials are returned. If empty, all are returned.
+    """Return the credentials of a file. With a `registry`, return only its credentials.
 
     Raises:
         BadParameter: The file is invalid, or does not contain the credentials.

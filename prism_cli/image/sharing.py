@@ -132,5 +132,5 @@ def push(
     operators, it also uses the credentials for all projects.
     """
     with Client(settings.client_config()) as client, spinner(f"pushing {target or image}"):
-        pushed = run(push_image(client.connection, image, target, node))
+        pushed = client.run(push_image, image, target, node)
     write_change(settings.format, pushed, pushed.target)

@@ -13,7 +13,6 @@ from prism_client.aio.operations.nodes import get_node
 from prism_client.aio.watching import list_sandboxes
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_contract.errors import PermissionDeniedError
 
 #: Interval between two checks of the node.
@@ -43,7 +42,7 @@ def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
     """
     request = pb.ListSandboxesRequest(node=node, all_projects=True)
     try:
-        return run(list_sandboxes(client.connection, request))[0]
+        return client.run(list_sandboxes, request)[0]
     except PermissionDeniedError as error:
         raise PermissionDeniedError("only operators can drain a node") from error
 
@@ -122,11 +121,7 @@ def wait_until_started(
 ) -> list[str]:
     """Wait until the moved sandboxes run again. Return those that are late or have no node.
 
-    Args:
-        client: The client.
-        node_id: The node.
-        before: Its sandboxes before the drain.
-        deadline: The end of the wait.
+    `before` has the node's sandboxes before the drain.
     """
     ids = {one.id for one in before}
     request = pb.ListSandboxesRequest(
@@ -134,7 +129,7 @@ def wait_until_started(
     )
     with spinner("starting") as show:
         while ids:
-            sandboxes, _ = run(list_sandboxes(client.connection, request))
+            sandboxes, _ = client.run(list_sandboxes, request)
             moved = [one for one in sandboxes if one.id in ids and one.node_id != node_id]
             names = [one.name for one in moved]
             if not any(one.state in _ARRIVING for one in moved) or not deadline.left_s:

@@ -1,4 +1,4 @@
-"""Formats nodes for tables, and measures their resource usage."""
+"""Formats nodes and their resource usage for tables."""
 
 from collections.abc import Callable
 from typing import Any, Final

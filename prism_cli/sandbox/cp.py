@@ -197,11 +197,8 @@ def _copy(copier: Copier, source: Location, destination: Location, limit_bytes: 
 def _write_result(settings: Settings, result: CopyResult, *, is_stdout_used: bool) -> None:
     """Write numbers as JSON or YAML, warnings and errors. Exit with status 1 if there were errors.
 
-    Args:
-        settings: The global options of prismctl.
-        result: What was copied.
-        is_stdout_used: Whether an archive was written to standard output. Nothing else may be
-            written there in that case.
+    `is_stdout_used` says that an archive was written to standard output. Nothing else may be
+    written there in that case.
     """
     if settings.format in (Format.JSON, Format.YAML) and not is_stdout_used:
         write_data(

@@ -20,7 +20,7 @@ from prism_client.aio.operations.snapshot_files import list_changes, read_change
 from prism_client.aio.snapshot_files import LETTERS
 from prism_client.arguments import check_text
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import iterate, run
+from prism_client.sync.event_loop import iterate
 from prism_contract.errors import NotFoundError
 
 ComparedPath = Annotated[
@@ -108,7 +108,7 @@ def write_diff(
             write_parts(read_changes(client.connection, request))
             return
         with spinner("comparing the files"):
-            changes = run(list_changes(client.connection, pb.ListChangesRequest(**fields))).changes
+            changes = client.run(list_changes, pb.ListChangesRequest(**fields)).changes
     if settings.format is Format.TABLE:
         write_lines(map(_line, changes))
     else:

@@ -48,12 +48,7 @@ def change_each(
     All requests are sent before the wait for the first sandbox, so the sandboxes change at the same
     time.
 
-    Args:
-        settings: The global options of prismctl.
-        names: Names or ids.
-        activity: Text for the progress, such as "starting".
-        change: The operation for each sandbox.
-        wait: Whether to wait for the end of each transition.
+    `activity` is the text for the progress, such as "starting".
     """
     changed: dict[str, sandbox_pb2.Sandbox] = {}
     waiting: dict[str, Transition] = {}
@@ -215,9 +210,9 @@ def _find(
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.ListSandboxesRequest(label_selector=labels)
         if all_regions:
-            found, unreachable_regions = run(list_everywhere(client.connection, request))
+            found, unreachable_regions = client.run(list_everywhere, request)
         else:
-            found = run(list_sandboxes(client.connection, request))[0]
+            found = client.run(list_sandboxes, request)[0]
             unreachable_regions = []
     for region in unreachable_regions:
         print_message(describe_unreachable(region))

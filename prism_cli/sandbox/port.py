@@ -155,7 +155,7 @@ def url(
             param_hint="'--ttl'",
         )
     with Client(settings.client_config()) as client:
-        connection, sandbox = run(find_sandbox(client.connection, name))
+        connection, sandbox = client.run(find_sandbox, name)
         port_url = run(create_url(connection, sandbox, port, ttl or _TTL_S_DEFAULT, public))
         write_change(
             settings.format, {"url": port_url, "sandbox": sandbox.name, "port": port}, port_url

@@ -51,10 +51,7 @@ def write_results_at_end(
 ) -> Iterator[None]:
     """Write the results of a batch when the block ends, also if it fails or is interrupted.
 
-    Args:
-        batch: The batch that the block sends.
-        write: Writes the results.
-        participle: What happens to the sandboxes, such as "removed".
+    `participle` says what happens to the sandboxes, such as "removed".
     """
     try:
         yield

@@ -156,10 +156,6 @@ def remove_at_end(
     In that case the request is sent again. The request id makes the server return the sandbox that
     it has created before, if there is one. Otherwise it creates one, which is then removed.
 
-    Args:
-        client: The connection to the cluster.
-        request: The request that the block sends.
-
     Yields:
         A message into which the block copies the new sandbox.
     """

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 from prism.image.v1.image_pb2 import NodeFailure
 
-from prism_cli.calls import as_error, remove_each
+from prism_cli.calls import as_error, remove_each, run_once
 from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
@@ -17,8 +17,6 @@ from prism_cli.terminal.output import write_details, write_list
 from prism_cli.terminal.quantities import parse_selector
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.images import delete_snapshot, get_snapshot, list_snapshots
-from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 from prism_contract.image_names import SNAPSHOT
 
 
@@ -44,8 +42,7 @@ def ls(
 ) -> None:
     """List the snapshots with their sizes, copies and nodes, even if a node is unreachable."""
     labels = parse_selector(selector)
-    with Client(settings.client_config()) as client:
-        snapshots, failures = run(list_snapshots(client.connection, labels=labels))
+    snapshots, failures = run_once(settings, list_snapshots, labels=labels)
     write_list(
         settings.format,
         snapshots,
@@ -72,8 +69,7 @@ def info(
     ],
 ) -> None:
     """Show a snapshot with its sandbox, image, limits and nodes."""
-    with Client(settings.client_config()) as client:
-        snapshot = run(get_snapshot(client.connection, name))
+    snapshot = run_once(settings, get_snapshot, name)
     write_details(settings.format, snapshot, snapshot.name, info_rows(snapshot))
 
 

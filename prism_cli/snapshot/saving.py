@@ -111,7 +111,7 @@ def restore(
     """
     with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
         if is_integer(snapshot_name):
-            connection, sandbox = run(find_sandbox(client.connection, name))
+            connection, sandbox = client.run(find_sandbox, name)
             if sandbox.spec.history.ToNanoseconds():
                 number = snapshot_name
                 snapshot_name = step_name(sandbox.id, parse_integer(snapshot_name[:20]))

@@ -37,8 +37,7 @@ def is_found_by_ssh() -> bool:
 def write_config(options: list[str]) -> Path:
     """Write the configuration and the host key for sandboxes, and return its path.
 
-    Args:
-        options: Global options for prismctl.
+    `options` are global options for prismctl.
 
     Raises:
         CliError: A file cannot be written.

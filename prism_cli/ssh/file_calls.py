@@ -33,9 +33,7 @@ _EXPAND: Final = b"expand-path@openssh.com"
 class FileCalls:
     """Calls for the files of one sandbox.
 
-    Args:
-        sandbox: The sandbox.
-        user: The user whose permissions apply, and who owns new files; empty means root.
+    The permissions of `user` apply, and that user owns new files; empty means root.
     """
 
     def __init__(self, sandbox: SandboxRef, user: str) -> None:

@@ -30,11 +30,7 @@ class FileWriter:
     Ranges that the client skips are copied from the old file. So a client can also append data, or
     change a part of the file.
 
-    Args:
-        calls: The calls for the sandbox.
-        path: Path of the file.
-        mode: Permission bits.
-        old_size: The size of the existing file whose contents are kept, or 0 if there is none.
+    `old_size` is the size of the existing file whose contents are kept, or 0 if there is none.
     """
 
     def __init__(self, calls: FileCalls, path: str, mode: int, old_size: int) -> None:
@@ -179,12 +175,7 @@ class FileWriter:
 
 
 class FileReader:
-    """Serves sequential reads from one stream. A read at another offset opens a new stream.
-
-    Args:
-        calls: The calls for the sandbox.
-        path: Path of the file.
-    """
+    """Serves sequential reads from one stream. A read at another offset opens a new stream."""
 
     def __init__(self, calls: FileCalls, path: str) -> None:
         self._calls = calls

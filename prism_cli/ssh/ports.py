@@ -22,11 +22,7 @@ async def open_port(
 ) -> asyncssh.SSHTCPSession[bytes]:
     """Connect to a port of the sandbox, and return the session that forwards the data.
 
-    Args:
-        forwarder: Connects to the sandbox.
-        sandbox: The sandbox.
-        host: The host that the client asked for, seen from the sandbox.
-        port: The port.
+    `host` is the host that the client asked for, seen from the sandbox.
 
     Raises:
         ChannelOpenError: Nothing listens on the port, or the host is another machine.

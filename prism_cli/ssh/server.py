@@ -32,11 +32,7 @@ if TYPE_CHECKING:
 class SandboxServer(asyncssh.SSHServer):
     """Handles a client's requests: commands, file transfers and connections to ports.
 
-    Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
-        group: The task group for commands. It outlives the SSH connection, so that the commands can
-            be ended cleanly.
+    Commands run in `group`. It outlives the SSH connection, so that they can be ended cleanly.
     """
 
     def __init__(

@@ -33,13 +33,7 @@ _SECONDS_MAX: Final = 2**32 - 1
 async def open_files(
     sandbox: SandboxRef, user: str, channel: asyncssh.SSHServerChannel[bytes]
 ) -> "SandboxFiles":
-    """Return the SFTP server for one session.
-
-    Args:
-        sandbox: The sandbox.
-        user: The user in the sandbox. If empty, the image's user.
-        channel: The channel of the session.
-    """
+    """Return the SFTP server for one session. An empty `user` is the image's user."""
     user = user or await find_user(FileCalls(sandbox, ""))
     calls = FileCalls(sandbox, user)
     homes = {}

@@ -58,9 +58,7 @@ class SignalExitError(Exception):
 def exit_on_error(settings: Settings, failed: int | None = None) -> Iterator[None]:
     """Run a command. If it fails, print the error and raise typer.Exit with the exit status.
 
-    Args:
-        settings: The global options of prismctl.
-        failed: The exit status after any error; None means that it depends on the error.
+    `failed` is the exit status after any error; None means that it depends on the error.
     """
     try:
         with raise_on_signals():
@@ -171,11 +169,8 @@ def print_message(line: str) -> None:
 def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
     """Print an error in one line, and its details if --verbose was given.
 
-    Args:
-        error: The error.
-        settings: The global options of prismctl.
-        about: What the error is about, such as the name of a sandbox. The line begins with it,
-            unless the message names it already. Empty: nothing is added.
+    The line begins with `about`, such as the name of a sandbox, unless the message names it
+    already.
     """
     line = format_error(error)
     is_named = f"'{about}'" in error.message or f"sandbox {about} " in error.message
@@ -188,9 +183,7 @@ def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
 def print_failures(settings: Settings, failures: Sequence[tuple[str, PrismError]]) -> None:
     """Print a line for each of the first 100 failures, and only counts by reason for the rest.
 
-    Args:
-        settings: The global options of prismctl.
-        failures: What each error is about, such as a sandbox's name, and the error.
+    Each failure has what the error is about, such as a sandbox's name, and the error.
     """
     for about, error in failures[:_LISTED_MAX]:
         print_error(error, settings, about=about)

@@ -165,9 +165,7 @@ def with_flag(message: str, *, is_invalid: bool) -> str:
 def find_hint(error: PrismError, code: str) -> str:
     """Return what the user can do about an error; empty if nothing is known.
 
-    Args:
-        error: The error.
-        code: The name of its gRPC status; empty if it is not from a server.
+    `code` is the name of its gRPC status; empty if the error is not from a server.
     """
     if code == "UNAUTHENTICATED" and os.environ.get("PRISM_TOKEN"):
         return "the token is that of the variable PRISM_TOKEN: `unset PRISM_TOKEN` if it is old"

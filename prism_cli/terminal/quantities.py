@@ -68,10 +68,7 @@ def parse_since(text: str) -> datetime:
 def parse_pairs(texts: list[str] | None, flag: str, example: str) -> dict[str, str]:
     """Return the pairs from repeated options of the form KEY=VALUE.
 
-    Args:
-        texts: The values of the option.
-        flag: The option, for errors.
-        example: A correct value, for errors.
+    Errors name the option `flag`, and show `example` as a correct value.
     """
     pairs: dict[str, str] = {}
     for text in texts or ():

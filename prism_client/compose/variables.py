@@ -85,9 +85,7 @@ class Expander:
     def read_file(self, path: Path, earlier: Mapping[str, str] = {}) -> dict[str, str]:
         """Read a file with lines such as NAME=VALUE, as `env_file` names them.
 
-        Args:
-            path: The file.
-            earlier: The variables from earlier files. `self.values` takes precedence over them.
+        `earlier` has the variables from earlier files. `self.values` takes precedence over them.
 
         Raises:
             ComposeError: A line is invalid, or the values are too long.

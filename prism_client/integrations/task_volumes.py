@@ -27,9 +27,7 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
     Volumes with `external: true` or a name of their own stay as they are: attempts share them. A
     directory that several services mount becomes a volume too, if one of them can write to it.
 
-    Args:
-        project: The project.
-        prefix: Prefix of the volume names.
+    The new names begin with `prefix`.
 
     Raises:
         ComposeError: Services need different files at one path of a directory that they share.

@@ -18,7 +18,6 @@ from prism_client.compose.copies import refuse_writable_binds
 from prism_client.compose.model import Project
 from prism_client.compose.reader import read_project
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run
 
 
 def create_services(
@@ -30,19 +29,14 @@ def create_services(
 ) -> None:
     """Create the services of a compose file, and write the names of their sandboxes.
 
-    Args:
-        settings: The global options of prismctl.
-        file: The compose file, or its directory.
-        profiles: The chosen profiles.
-        name: The name of the compose project. If empty, the name in the file is used.
-        options: The options of all sandboxes.
+    `file` can also be its directory. Without a `name`, the project has the name in the file.
     """
     project = read_project(file, name=name, profiles=profiles)
     refuse_writable_binds(project, "prismctl ends while the services run")
     for warning in project.warnings:
         print_message(f"warning: {warning}")
     with Client(settings.client_config()) as client:
-        created = run(_start(client.connection, project, options))
+        created = client.run(_start, project, options)
         names = list(map(client.connection.name_of, created))
     write_each(settings.format, created, names)
     sys.stdout.flush()

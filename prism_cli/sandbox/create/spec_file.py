@@ -29,9 +29,7 @@ def read_specs(path: str) -> list[dict[str, Any]]:
     """Return the options of each sandbox that a file describes.
 
     The key `snapshot` is added for a sandbox that starts from a snapshot.
-
-    Args:
-        path: The file; `-` is standard input.
+    The path `-` is standard input.
 
     Raises:
         BadParameter: The file cannot be read, or its contents are wrong. The message has the line

@@ -63,7 +63,7 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
     try:
         with Client(settings.client_config()) as client, spinner("creating a sandbox") as show:
             if request.wait_for_quota:
-                sandbox = run(_create_within_quota(client.connection, request, show))
+                sandbox = client.run(_create_within_quota, request, show)
             else:
                 sandbox = client.run(create, request)
             name = client.connection.name_of(sandbox)
@@ -104,7 +104,7 @@ def _wait_until_ready(
 
 def _remove(client: Client, sandboxes: Sequence[pb.Sandbox]) -> None:
     """Remove new sandboxes that no node can run, so that their names are free again."""
-    for error in run(delete_all(client.connection, [each.id for each in sandboxes])):
+    for error in client.run(delete_all, [each.id for each in sandboxes]):
         print_message(f"a sandbox that no node can run still exists: {error.message}")
 
 
@@ -152,15 +152,13 @@ def start_from_snapshots(
 ) -> None:
     """Make requests start from snapshots. Settings in a request override those of the snapshot.
 
-    Args:
-        settings: The global options of prismctl.
-        requests: Pairs of a request and the name of its snapshot, which is empty for none.
+    Each request comes with the name of its snapshot, which is empty for none.
     """
     snapshots: dict[str, snapshot_pb2.Snapshot] = {}
     with Client(settings.client_config()) as client:
         for request, name in requests:
             if name and name not in snapshots:
-                snapshots[name] = run(get_snapshot(client.connection, name))
+                snapshots[name] = client.run(get_snapshot, name)
             if name:
                 apply_snapshot(snapshots[name], request)
 
@@ -184,9 +182,7 @@ def numbered_requests(
 def reject_options_with_file(given: Mapping[str, Any], with_option: str = "-f") -> None:
     """Check that --file is not combined with an option that the file sets for each sandbox.
 
-    Args:
-        given: The values of the options, by name.
-        with_option: The option that names the file.
+    `with_option` is the option that names the file.
 
     Raises:
         BadParameter: Such an option was given.

@@ -49,11 +49,7 @@ async def wait_until_healthy(
 ) -> None:
     """Run the check of a service until it succeeds.
 
-    Args:
-        sandbox: The sandbox of the service.
-        service: The service.
-        check: The service's health check.
-        exec_id: Id of the service's command, or empty if it has none.
+    `exec_id` is the id of the service's command, or empty if it has none.
 
     Raises:
         ClientError: No health check succeeded in the allowed time, or the command has failed.

@@ -25,10 +25,7 @@ done"""
 def with_restarts(argv: Sequence[str], restart: RestartPolicy, env: Sequence[str]) -> list[str]:
     """Return a command that runs `argv` as often as a policy says.
 
-    Args:
-        argv: The command of the service.
-        restart: The policy.
-        env: The image's variables, as NAME=VALUE. Some shells drop those with names such as `a.b`.
+    `env` has the image's variables, as NAME=VALUE. Some shells drop those with names such as `a.b`.
     """
     unusual = [each for each in env if not _is_shell_name(each.partition("=")[0])]
     command = ["env", "--", *unusual, *argv] if unusual else argv

@@ -206,7 +206,7 @@ class TaskDefinition(BaseEnvironment):
 
     def _common_options(self) -> SandboxOptions:
         """Return the options of the sandboxes of services and of builds."""
-        options: SandboxOptions = {
+        return {
             "runtime": self.options.runtime,
             "node_selector": self.options.node_selector,
             "priority": self.options.priority,
@@ -215,7 +215,6 @@ class TaskDefinition(BaseEnvironment):
             # Without its processes, the sandbox is of no use.
             "on_preemption": "delete",
         }
-        return options
 
     def _complete(self, service: Service) -> Service:
         """Add the task's and the job's settings to a service. The compose file takes precedence."""

@@ -1,9 +1,11 @@
 """The options that a job gives with `--ek`."""
 
 import re
+from collections.abc import Callable
+from typing import Any, Final
 
 from harbor.environments.options import EnvironmentOptions
-from pydantic import Field, field_validator
+from pydantic import Field, ValidationInfo, field_validator
 
 from prism_client import PrismError
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
@@ -11,6 +13,14 @@ from prism_client.aio.options import history_option
 from prism_client.spec_texts import parse_rules
 from prism_contract.downloads import parse_downloads
 from prism_contract.model_urls import parse_model_url
+
+#: Each raises a PrismError for an invalid value of its option.
+_CHECKS: Final[dict[str, Callable[[Any], object]]] = {
+    "allow": parse_rules,
+    "downloads": parse_downloads,
+    "history": history_option,
+    "model": parse_model_url,
+}
 
 
 class PrismOptions(EnvironmentOptions):
@@ -52,44 +62,18 @@ class PrismOptions(EnvironmentOptions):
         description="Limit in bytes for each copy of logs or artifacts to this machine.",
     )
 
-    @field_validator("downloads")
-    @classmethod
-    def _check_downloads(cls, text: str) -> str:
-        try:
-            parse_downloads(text)
-        except PrismError as error:
-            raise ValueError(error.message.removeprefix("downloads: ")) from None
-        return text
-
-    @field_validator("model")
-    @classmethod
-    def _check_model(cls, url: str) -> str:
-        try:
-            parse_model_url(url)
-        except PrismError as error:
-            raise ValueError(error.message.removeprefix("model: ")) from None
-        return url
-
     @field_validator("allow", mode="before")
     @classmethod
     def _split_allow(cls, rules: object) -> object:
         # A comma also separates the ports of one rule.
         return re.split(r",(?![\d-]+(?:[,/]|$))", rules) if isinstance(rules, str) else rules
 
-    @field_validator("allow")
+    @field_validator(*_CHECKS)
     @classmethod
-    def _check_allow(cls, rules: list[str]) -> list[str]:
+    def _check(cls, value: object, info: ValidationInfo) -> object:
+        name = str(info.field_name)
         try:
-            parse_rules(rules)
+            _CHECKS[name](value)
         except PrismError as error:
-            raise ValueError(error.message) from None
-        return rules
-
-    @field_validator("history")
-    @classmethod
-    def _check_history(cls, retention: float | str | None) -> float | str | None:
-        try:
-            history_option(retention)
-        except PrismError as error:
-            raise ValueError(error.message.removeprefix("history: ")) from None
-        return retention
+            raise ValueError(error.message.removeprefix(f"{name}: ")) from None
+        return value
