@@ -7,7 +7,6 @@ from typing import Final
 import click
 
 from prism_cli.settings import Settings
-from prism_client.aio.operations.names import exec_ids, file_names, first_names
 from prism_client.sync.client import Client
 from prism_contract.errors import PrismError
 
@@ -44,6 +43,9 @@ def _completer(kind: str) -> Callable[[click.Context, str], list[str]]:
     """Return a completion function that offers the names of one kind of object."""
 
     def complete(context: click.Context, incomplete: str) -> list[str]:
+        # Imported here, because each command imports this module, but only Tab needs the names.
+        from prism_client.aio.operations.names import first_names
+
         return _complete(context, incomplete, lambda client: client.run(first_names, kind))
 
     return complete
@@ -62,6 +64,8 @@ complete_token: Final = _completer("token")
 
 def complete_exec(context: click.Context, incomplete: str) -> list[str]:
     """Return matching ids of the commands of the sandbox that the command line names."""
+    from prism_client.aio.operations.names import exec_ids
+
     # click leaves the arguments unread if an option lacks its value, as in `logs web --exec`.
     sandbox = context.params.get("name") or next(iter(context.args), "")
     if not sandbox:
@@ -83,6 +87,8 @@ def complete_location(context: click.Context, incomplete: str) -> list[str]:
 
 
 def _list_locations(context: click.Context, incomplete: str) -> list[str]:
+    from prism_client.aio.operations.names import file_names
+
     name, colon, path = incomplete.partition(":")
     directory = path[: path.rfind("/") + 1]
 

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import AsyncSandbox
 from prism_contract import errors
 from tests.cli.runners import Run, Spawn
 from tests.rigs.fakes.execs import WAIT_S
@@ -154,7 +155,8 @@ def test_create_ignores_no_option(inline: Run, words: tuple[str, ...]) -> None:
 def test_the_names_of_services_include_their_region(
     inline: Run, fake: FakePrism, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start = AsyncMock(return_value={"web": fake.put("web", region="west")})
+    record = fake.put("web", region="west")
+    start = AsyncMock(side_effect=lambda connection, *_: {"web": AsyncSandbox(connection, record)})
     monkeypatch.setattr("prism_cli.sandbox.create.compose.start_project", start)
     (tmp_path / "compose.yaml").write_text("name: a\nservices: {web: {image: nginx}}")
     assert inline("create", "--compose", str(tmp_path)).stdout == b"west/web\n"
