@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, MutableMapping
 from typing import Any, Final
 
-from prism_contract.errors import PrismError
+from prism_contract.errors import DiskFullError, PrismError
 from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import loop_turns
@@ -76,11 +76,16 @@ def check_method(scope: Scope, *allowed: str) -> None:
         raise RefusedError(405, f"{method} is not possible here; use {' or '.join(allowed)}")
 
 
+def is_sandbox_full(error: PrismError) -> bool:
+    """Return whether a sandbox has no space. With its gRPC status, E2B would say "rate limit"."""
+    return error.reason == DiskFullError.reason and error.origin == "sandbox"
+
+
 def http_status(error: PrismError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, RefusedError):
         return error.status
-    return _STATUS.get(code_of(error).name, 500)
+    return 507 if is_sandbox_full(error) else _STATUS.get(code_of(error).name, 500)
 
 
 def describe(error: PrismError, status: int) -> dict[str, object]:

@@ -20,7 +20,7 @@ from prism_contract.limits import MIB
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import loop_turns
 from prism_gateway.e2b.fields import parse_object
-from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError
+from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError, is_sandbox_full
 
 #: Input for a command comes in base64, which is a third larger.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
@@ -48,6 +48,8 @@ def error_code(error: PrismError) -> str:
     """Return the name of an error's code."""
     if isinstance(error, RefusedError):
         return _CODES_OF_HTTP.get(error.status, "unimplemented")
+    if is_sandbox_full(error):
+        return "failed_precondition"
     code = code_of(error)
     return "canceled" if code is grpc.StatusCode.CANCELLED else code.name.lower()
 

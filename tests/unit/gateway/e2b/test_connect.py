@@ -5,10 +5,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from prism_contract.errors import InvalidArgumentError, NotFoundError
+from prism_contract.errors import DiskFullError, InvalidArgumentError, NotFoundError
 from prism_gateway.e2b.envd import connect
 from prism_gateway.e2b.envd.file_contents import parse_metadata
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import http_status
 
 
 @pytest.mark.parametrize(
@@ -38,6 +39,13 @@ async def test_an_error_ends_a_stream() -> None:
     assert end[0] == 2
     error = {"code": "not_found", "message": "no such thing"}
     assert json.loads(end[5:]) == {"error": error}
+
+
+def test_a_full_sandbox_is_no_rate_limit() -> None:
+    full = DiskFullError("no space is left in the sandbox", metadata={"origin": "sandbox"})
+    assert http_status(full) == 507
+    assert connect.error_code(full) == "failed_precondition"
+    assert http_status(DiskFullError("the node's disk is full")) == 429
 
 
 def test_binary_data_may_have_either_alphabet() -> None:
