@@ -1,6 +1,8 @@
 """The replies to recent calls, so that a repeated call takes effect once (docs/adr/0284)."""
 
 import asyncio
+import math
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import nullcontext
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -11,13 +13,14 @@ from google.protobuf.message import Message
 
 from prism_contract.errors import RequestIdReusedError
 from prism_contract.limits import MIB
+from prism_daemon_base import caller
 
 Reply = TypeVar("Reply", bound=Message | bytes)
 
 #: As long as the control plane keeps the request ids of sandboxes.
 KEPT_S: Final = 3600
-#: Above this size, the oldest replies are evicted. Repeats arrive after seconds, and this is enough
-#: for 16,000 small replies.
+#: Above this size, the project with the most bytes loses its oldest replies. Repeats arrive after
+#: seconds, and this is enough for 16,000 small replies.
 _BYTES_MAX: Final = 16 * MIB
 #: The memory that an entry needs besides the data of its reply.
 _ENTRY_BYTES: Final = 1024
@@ -34,9 +37,11 @@ class ReplyCache:
     """Keeps the replies to successful calls in memory. It must get no reply that has a secret."""
 
     def __init__(self) -> None:
-        self._entries: TTLCache[Hashable, _Entry] = TTLCache(
-            _BYTES_MAX, KEPT_S, getsizeof=lambda entry: _ENTRY_BYTES + len(entry.data)
-        )
+        self._entries: TTLCache[Hashable, _Entry] = TTLCache(math.inf, KEPT_S)
+        #: By project: the key and the size of each entry, the oldest first. Some may have expired.
+        self._shares: dict[str, deque[tuple[Hashable, int]]] = {}
+        #: By project: the sum of these sizes.
+        self._bytes = Counter[str]()
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     async def once(
@@ -62,7 +67,7 @@ class ReplyCache:
             if (entry := self._entries.get(key)) is None:
                 reply = await work()
                 data = reply if isinstance(reply, bytes) else reply.SerializeToString()
-                self._entries[key] = _Entry(fingerprint, type(reply), data)
+                self._keep(key, _Entry(fingerprint, type(reply), data))
                 return reply
         if fingerprint and entry.fingerprint not in (fingerprint, b""):
             raise RequestIdReusedError(
@@ -72,3 +77,20 @@ class ReplyCache:
             )
         is_encoded = entry.reply_type is bytes
         return cast("Reply", entry.data if is_encoded else entry.reply_type.FromString(entry.data))
+
+    def _keep(self, key: Hashable, entry: _Entry) -> None:
+        project = caller.identity.get().project
+        if project not in self._shares:
+            for idle in [it for it, own in self._shares.items() if own[-1][0] not in self._entries]:
+                del self._shares[idle], self._bytes[idle]
+        size = _ENTRY_BYTES + len(entry.data)
+        self._entries[key] = entry
+        self._shares.setdefault(project, deque()).append((key, size))
+        self._bytes[project] += size
+        while self._bytes.total() > _BYTES_MAX:
+            ((largest, _),) = self._bytes.most_common(1)
+            oldest, size = self._shares[largest].popleft()
+            self._entries.pop(oldest, None)
+            self._bytes[largest] -= size
+            if not self._shares[largest]:
+                del self._shares[largest], self._bytes[largest]
