@@ -37,6 +37,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.retried_removals import newer_than_call
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.histories import protection, readers
 from prism_control.data.histories.episodes import Found, Searcher, encoded, episode_of, find_history
@@ -51,6 +52,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeRow
 from prism_control.state.specs import pairs
+from prism_daemon_base import caller
 
 #: Characters of the text to search for in steps. A longer one is refused.
 _SEARCH_LENGTH_MAX: Final = 1000
@@ -219,16 +221,19 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     ) -> empty_pb2.Empty:
         """Remove a history, and the names of the snapshots of its steps."""
         validation.check_reference(request.sandbox, "sandbox")
-        found = await self._resolve(await self._owner(context), request.sandbox)
         # All attempts use the id: after the removal, the name can mean an older history.
+        # For a client's retry that is too late, and the leader decides.
+        if caller.retry_age_ms() is None:
+            found = await self._resolve(await self._owner(context), request.sandbox)
+            request = pb.DeleteHistoryRequest(sandbox=found.row.id, request_id=request.request_id)
         return await self._api.forwarder.call(
-            pb.DeleteHistoryRequest(sandbox=found.row.id, request_id=request.request_id),
-            context,
-            lambda request, _left_s: self._delete(request, context),
+            request, context, lambda request, _left_s: self._delete(request, context)
         )
 
     async def _delete(self, request: pb.DeleteHistoryRequest, context: Context) -> empty_pb2.Empty:
         found = await self._resolve(await self._owner(context), request.sandbox)
+        if found.row.id != request.sandbox and caller.retry_age_ms() is not None:
+            raise newer_than_call(f"the history of {found.row.name}")
         if (row := self._api.machine().sandbox_by_id(found.row.id)) is not None:
             if row.state not in (SandboxState.DELETING, SandboxState.DELETED):
                 raise WrongStateError(f"sandbox {row.name} still exists: delete it first")

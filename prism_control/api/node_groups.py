@@ -108,7 +108,7 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
         async def remove(request: pb.DeleteNodeGroupRequest, left_s: float) -> empty_pb2.Empty:
             for row in self._api.machine().node_groups():
                 if row.name == request.name:
-                    check_older_than_call(f"node group {row.name}", row.create_ms)
+                    check_older_than_call(self._api, f"node group {row.name}", row.create_ms)
             await commit(self._api, RemoveNodeGroup(request.name), request.ByteSize())
             return empty_pb2.Empty()
 

@@ -208,7 +208,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
 
         async def remove(request: node_pb2.DeleteNodeRequest, left_s: float) -> empty_pb2.Empty:
             if row := self._api.machine().node(request.node):
-                check_older_than_call(f"node {row.name}", row.create_ms)
+                check_older_than_call(self._api, f"node {row.name}", row.create_ms)
             command = commands.RemoveNode(request.node, request.force)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()

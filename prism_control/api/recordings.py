@@ -74,7 +74,9 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
                     reason="RECORDING_IN_USE",
                 )
             versions = find_recording(machine, owner, name, "name")
-            check_older_than_call(f"recording {name}", min(row.create_ms for row in versions))
+            check_older_than_call(
+                self._api, f"recording {name}", min(row.create_ms for row in versions)
+            )
             await records.remove_names(self._api, versions)
             return empty_pb2.Empty()
 

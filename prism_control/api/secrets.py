@@ -159,7 +159,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
             ]
             await wait_for_pending_deletes(self._api, users, left_s)
             if secret := self._api.machine().secret(command.name):
-                check_older_than_call(f"secret {request.name}", secret.update_ms)
+                check_older_than_call(self._api, f"secret {request.name}", secret.update_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

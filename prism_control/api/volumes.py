@@ -118,7 +118,7 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
             _find(machine, request.name)
             await wait_for_pending_deletes(self._api, machine.sandboxes_with(command.name), left_s)
             if row := self._api.machine().volume(command.name):
-                check_older_than_call(f"volume {request.name}", row.create_ms)
+                check_older_than_call(self._api, f"volume {request.name}", row.create_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -3,10 +3,10 @@
 This is for a leader that lacks the first reply: it is new, or the request has no id.
 """
 
-import time
 from typing import Final
 
 from prism_contract.errors import WrongStateError
+from prism_control.calls.context import ApiContext
 from prism_daemon_base import caller
 
 #: The age of a retry lacks its time in transit, and another control node's clock may have given the
@@ -14,18 +14,13 @@ from prism_daemon_base import caller
 _MARGIN_MS: Final = 2000
 
 
-def may_be_newer_than_call(create_ms: int) -> bool:
-    """Return whether this is a retry, and an object may not have existed at its first attempt."""
-    age_ms = caller.retry_age_ms()
-    return age_ms is not None and create_ms > time.time_ns() // 1_000_000 - age_ms - _MARGIN_MS
-
-
-def check_older_than_call(what: str, create_ms: int) -> None:
+def check_older_than_call(api: ApiContext, what: str, create_ms: int) -> None:
     """Check that an object existed at the first attempt of the current call, if this is a retry.
 
     Call it on the leader, with no `await` between the check and the choice of what is removed.
 
     Args:
+        api: The leader.
         what: The kind and the name of the object, for the message.
         create_ms: When the object was created or replaced, in milliseconds since 1970.
 
@@ -33,14 +28,16 @@ def check_older_than_call(what: str, create_ms: int) -> None:
         WrongStateError: It may be newer. The times cannot prove that the first attempt meant
             another object, so neither success nor NOT_FOUND would be a safe answer.
     """
-    if may_be_newer_than_call(create_ms):
+    age_ms = caller.retry_age_ms()
+    # An object has the time of the cluster or of a leader, so the slower clock decides.
+    if age_ms is not None and create_ms > api.expiry_time_ms() - age_ms - _MARGIN_MS:
         raise newer_than_call(what)
 
 
 def newer_than_call(what: str) -> WrongStateError:
     """Return the error of a retry that spares an object. `what` is its kind and its name."""
     return WrongStateError(
-        f"{what} was not removed: the request had to be repeated, and this may be a newer "
+        f"{what} was not removed: the request had to be repeated, and this may be another "
         "object of the same name; check it, and remove it again if it is the one that you mean",
         reason="NEWER_THAN_REQUEST",
     )

@@ -42,7 +42,7 @@ from prism_control.calls.context import (
     require_version,
 )
 from prism_control.calls.forward import Context, forwarded_metadata
-from prism_control.calls.retried_removals import check_older_than_call, may_be_newer_than_call
+from prism_control.calls.retried_removals import check_older_than_call, newer_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, PutSecret, SecretRow
@@ -94,7 +94,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._other_apis = other_apis
         #: The new tokens that wait for their commit, by id. They count for a project's limit.
         self._creating: dict[str, TokenRow] = {}
-        #: By id: the digest of the secret of each token that this member has recently created.
+        #: By id: the digest of the secret of each token that this member has recently created. It
+        #: is empty if a repeat may have replaced the secret.
         self._created: TTLCache[str, bytes] = TTLCache(TOKENS_MAX, KEPT_S)
         #: Held while the key for tickets is made, so that no call replaces the key of another.
         self._ticket_key_lock = asyncio.Lock()
@@ -133,7 +134,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             self._creating[key] = row
-            self._created.pop(key, None)
+            if is_repeat:
+                self._created[key] = b""
             try:
                 # The first secret is stored nowhere, so a repeat replaces it.
                 response = await self._put(PutToken(row, rotate=is_repeat), secret)
@@ -161,7 +163,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         machine = self._api.machine()
         row = machine.tokens.rows.get(token_id)
         digest = self._created.get(token_id)
-        if digest is not None and (row is None or row.digest != digest):
+        if digest is not None and (row is None or digest not in (row.digest, b"")):
             raise WrongStateError(
                 f"this request has created the token {token_id}, which was then revoked or rotated"
             )
@@ -200,15 +202,17 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         validation.check_reference(request.token, "token")
         await latest_machine(self._api, context)
         # All attempts use the id: after the removal, the name can mean a token of another project.
-        found, _ = self._find(request.token)
-        # But only the leader knows whether a retry has revoked an earlier token of this name.
-        if not may_be_newer_than_call(found.create_ms):
+        # For a client's retry that is too late, and the leader decides.
+        if caller.retry_age_ms() is None:
+            found, _ = self._find(request.token)
             request = pb.RevokeTokenRequest(token=found.id, request_id=request.request_id)
 
         async def revoke(request: pb.RevokeTokenRequest, left_s: float) -> empty_pb2.Empty:
             row, _ = self._find(request.token)
             if row.id != request.token:
-                check_older_than_call(f"token {request.token}", row.create_ms)
+                if row.project != current_project():
+                    raise newer_than_call(f"token {row.name}")
+                check_older_than_call(self._api, f"token {request.token}", row.create_ms)
             await self._api.submit(RemoveToken(row.id), request.ByteSize())
             return empty_pb2.Empty()
 

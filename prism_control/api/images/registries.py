@@ -74,7 +74,9 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
 
         async def remove(request: image_pb2.LogoutRequest, left_s: float) -> empty_pb2.Empty:
             login = self._find(command.registry, command.project)
-            check_older_than_call(f"the login for {registry}", login.create_time.ToMilliseconds())
+            check_older_than_call(
+                self._api, f"the login for {registry}", login.create_time.ToMilliseconds()
+            )
             await self._api.submit(command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -161,7 +161,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             if not request.delete_data:
                 _check_no_data(self._api.machine(), command.name)
             if project := self._api.machine().project(command.name):
-                check_older_than_call(f"project {project.name}", project.create_ms)
+                check_older_than_call(self._api, f"project {project.name}", project.create_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

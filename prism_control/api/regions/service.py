@@ -294,7 +294,7 @@ class RegionServicer(
                     field="name",
                     metadata={"resource": "region"},
                 )
-            check_older_than_call(f"region {row.name}", row.change_ms)
+            check_older_than_call(self._api, f"region {row.name}", row.change_ms)
             gone = replace(row, is_gone=True, change_ms=max(machine.now_ms, row.change_ms + 1))
             if row.cluster_id != self._cluster_id():
                 await commit(self._api, PutRegions((gone,)), 500)

@@ -104,7 +104,8 @@ class RemovalHandler:
         images, _ = await ask_some(selected_nodes(self._api.machine(), request.node), ask)
         for image in images:
             for copy in image.copies:
-                check_older_than_call(f"image {request.image}", copy.last_use_time.ToMilliseconds())
+                used_ms = copy.last_use_time.ToMilliseconds()
+                check_older_than_call(self._api, f"image {request.image}", used_ms)
 
     async def _remove_saved(
         self, owner: str, request: image_pb2.DeleteImageRequest
@@ -112,7 +113,7 @@ class RemovalHandler:
         """Remove names or replicas. Return the nodes that had them; None if nothing is saved."""
         api = self._api
         while rows := [it for it in rows_named(api.machine(), owner, request.image) if it.is_named]:
-            check_older_than_call(f"image {request.image}", max(row.create_ms for row in rows))
+            check_older_than_call(api, f"image {request.image}", max(it.create_ms for it in rows))
             if request.node:
                 return await self._remove_replicas(rows, find_node(api.machine(), request.node))
             holder_names = {

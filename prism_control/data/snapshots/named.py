@@ -80,7 +80,7 @@ async def delete_snapshot(api: ApiContext, name: str) -> pb.DeleteSnapshotRespon
     """Remove a name with its owner, or a snapshot that only nodes know."""
     machine = api.machine()
     if (row := machine.catalogue.named(name)) is not None:
-        check_older_than_call(f"snapshot {row.plain_name}", row.create_ms)
+        check_older_than_call(api, f"snapshot {row.plain_name}", row.create_ms)
         holder_names = [node.name for node in records.holders(machine, row)]
         # A concurrent call may have removed the name already.
         with contextlib.suppress(NotFoundError):

@@ -15,6 +15,7 @@ import pytest
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
+from prism.region.v1.region_pb2 import ExchangeRegionRequest
 from prism.retry.v1 import retry_pb2
 
 from prism_client.aio.connection import Connection
@@ -394,6 +395,32 @@ async def test_a_repeated_create_does_not_bring_back_a_revoked_token() -> None:
     with pytest.raises(WrongStateError, match="revoked"):
         await call(services.serve, request, lambda: services.leader.run(RemoveToken(*rows)))
     assert not rows
+
+
+async def test_a_token_stays_revoked_after_a_repeated_create_with_an_unknown_outcome() -> None:
+    leader = Leader()
+    attempts = []
+
+    def submit(command: PutToken, _size: int) -> object:
+        attempts.append(command)
+        result = leader.run_one(command)
+        if len(attempts) == 2:
+            leader.run(RemoveToken(command.token.id))
+            raise OutcomeUnknownError("the commit takes too long")
+        return result
+
+    api = replace(leader.api, submit=AsyncMock(side_effect=submit))
+    service = AccessServicer(api, Mock(), Mock(), tuple)
+    request = _request("CreateToken", name="x", role="ROLE_OPERATOR", request_id="r")
+    await service.CreateToken(request, CALL)
+    with pytest.raises(WrongStateError, match="revoked"):
+        await service.CreateToken(request, CALL)
+    assert not leader.machine.tokens.rows
+
+
+async def test_an_exchange_with_another_region_outlasts_a_change_of_the_leader() -> None:
+    local = AsyncMock(side_effect=[OutcomeUnknownError("the leader has changed"), b"reply"])
+    assert await Services().forwarder.call(ExchangeRegionRequest(), CALL, local) == b"reply"
 
 
 def _replace_sandbox(leader: Leader) -> None:

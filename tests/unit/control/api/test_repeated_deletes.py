@@ -81,8 +81,8 @@ EXEMPT = {
     "BatchDeleteSandboxes": "has request ids",
     "DeleteSandbox": "has a request id",
     "RemoveFile": "has a request id",
-    "DeleteHistory": "is repeated with an id",
-    "RevokeToken": "is repeated with an id",
+    "DeleteHistory": "is repeated with an id, or refused",
+    "RevokeToken": "is repeated with an id, or has its own tests",
     "DeleteControlNode": "members have no creation time, and the others have their data",
     "RevokeJoinTokens": "has no name, and loses no data",
 }
@@ -196,3 +196,21 @@ async def test_a_repeated_delete_spares_an_older_history_of_the_same_name(
         await service.DeleteHistory(DeleteHistoryRequest(sandbox="y"), CALL)
     await service.DeleteHistory(DeleteHistoryRequest(sandbox="x"), CALL)
     assert list(rows) == ["old"]
+    # The client has lost the reply too, and its retry reaches a leader that lacks it.
+    caller.first_attempt_s.set(caller.accept_retry_age("10"))
+    with pytest.raises(WrongStateError, match="history of x was not removed"):
+        await service.DeleteHistory(DeleteHistoryRequest(sandbox="x"), CALL)
+    assert list(rows) == ["old"]
+    await service.DeleteHistory(DeleteHistoryRequest(sandbox="old"), CALL)
+    assert not rows
+
+
+async def test_a_leader_whose_clock_is_ahead_spares_a_new_object() -> None:
+    leader = Leader()
+    leader.now_ms = time.time_ns() // 1_000_000 - 60_000
+    for member_id in (2, 3):
+        leader.api.clock.record(member_id, leader.now_ms)
+    CREATES["DeleteVolume"](leader)
+    caller.first_attempt_s.set(caller.accept_retry_age("1000"))
+    with pytest.raises(WrongStateError, match="volume x was not removed"):
+        await REMOVALS["DeleteVolume"](leader.api)

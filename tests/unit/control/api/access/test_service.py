@@ -177,6 +177,11 @@ async def test_a_repeated_revocation_spares_the_token_of_that_name_in_another_pr
     service = AccessServicer(api, Mock(), Mock(), tuple)
     await service.RevokeToken(pb.RevokeTokenRequest(token="bob"), CALL)
     assert list(leader.machine.tokens.rows) == ["tk-0", "tk-1", "tk-2"]
+    # The client has lost the reply too, and its retry reaches a leader that lacks it.
+    caller.first_attempt_s.set(caller.accept_retry_age("10"))
+    with pytest.raises(WrongStateError, match="bob was not removed"):
+        await service.RevokeToken(pb.RevokeTokenRequest(token="bob"), CALL)
+    assert list(leader.machine.tokens.rows) == ["tk-0", "tk-1", "tk-2"]
 
 
 async def test_an_admin_cannot_take_over_the_login_of_a_person() -> None:
