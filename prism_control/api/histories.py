@@ -30,11 +30,10 @@ from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_agent, call_options
 from prism_control.calls.context import (
     ApiContext,
-    check_project,
     commit,
     current_project,
-    image_owner,
     latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.calls.retried_removals import newer_than_call
@@ -273,9 +272,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
 
     async def _owner(self, context: Context) -> str:
         """Return the owner of the caller's histories, once the state is up to date."""
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
-        return image_owner(machine)
+        _, owner = await read_project(self._api, context)
+        return owner
 
     async def _resolve(self, owner: str, reference: str) -> Found:
         """Return the history with an id, or the latest one with a name."""

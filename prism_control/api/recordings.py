@@ -11,10 +11,7 @@ from prism_contract.names import validate_name
 from prism_control.calls import validation
 from prism_control.calls.context import (
     ApiContext,
-    check_project,
-    current_project,
-    image_owner,
-    latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
@@ -44,7 +41,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
         """List the recordings of the project."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
-        machine, owner = await self._read(context)
+        machine, owner = await read_project(self._api, context)
         found = sorted(by_recording(machine.catalogue.of_owner(owner)).items())
         later = (_describe(machine, name, rows) for (_, name), rows in found if name > after)
         page, token = validation.cut_page(later, size, lambda each: each.name)
@@ -53,7 +50,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
     async def GetRecording(self, request: pb.GetRecordingRequest, context: Context) -> pb.Recording:
         """Return a recording."""
         name = validate_name(request.name, "name")
-        _, owner = await self._read(context)
+        _, owner = await read_project(self._api, context)
         machine = await settle(self._api, Downloads(Mode.RECORD, name, owner))
         return _describe(machine, name, find_recording(machine, owner, name, "name"))
 
@@ -64,7 +61,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
         name = validate_name(request.name, "name")
 
         async def remove(_request: object, _left_s: float) -> empty_pb2.Empty:
-            _, owner = await self._read(context)
+            _, owner = await read_project(self._api, context)
             downloads = Downloads(Mode.RECORD, name, owner)
             machine = await settle(self._api, downloads)
             # This comes first: a new recording has users before its first version is saved.
@@ -81,11 +78,6 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove)
-
-    async def _read(self, context: Context) -> tuple[Machine, str]:
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
-        return machine, image_owner(machine)
 
 
 def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recording:

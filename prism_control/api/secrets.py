@@ -31,7 +31,7 @@ from prism_control.calls.context import (
     commit,
     current_project,
     full_name,
-    latest_machine,
+    read_project,
     wait_for_members,
 )
 from prism_control.calls.forward import Context
@@ -137,8 +137,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
         self, request: pb.ListSecretsRequest, context: Context
     ) -> pb.ListSecretsResponse:
         """Return all secrets of the project, without their values."""
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
+        machine, _ = await read_project(self._api, context)
         rows = (row for row in machine.secrets() if row.name == full_name(plain_name(row.name)))
         return pb.ListSecretsResponse(secrets=map(_proto, rows))
 

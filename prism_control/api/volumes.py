@@ -20,6 +20,7 @@ from prism_control.calls.context import (
     current_project,
     full_name,
     latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context
 from prism_control.calls.retried_removals import check_older_than_call
@@ -78,8 +79,7 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         """Return a page of volumes."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
+        machine, _ = await read_project(self._api, context)
         volumes = (
             _proto(machine, row)
             for row in machine.volumes()

@@ -242,10 +242,7 @@ def ready_nodes(machine: Machine) -> list[NodeRow]:
 
 
 async def ask_nodes(
-    machine: Machine,
-    node: str,
-    ask: Callable[[NodeRow], Awaitable[Answer]],
-    calls_max: int = _CALLS_MAX,
+    machine: Machine, node: str, ask: Callable[[NodeRow], Awaitable[Answer]]
 ) -> tuple[list[Answer], list[image_pb2.NodeFailure]]:
     """Ask the agent of one node, or of all nodes that are READY.
 
@@ -253,7 +250,6 @@ async def ask_nodes(
         machine: The nodes.
         node: Id or name of the node; empty means all.
         ask: Asks one agent.
-        calls_max: Maximum number of concurrent calls.
 
     Returns:
         The answers and the failures, in the order of the nodes' names.
@@ -263,13 +259,11 @@ async def ask_nodes(
     """
     if node:
         return [await ask(find_node(machine, node))], []
-    return await ask_some(ready_nodes(machine), ask, calls_max)
+    return await ask_some(ready_nodes(machine), ask)
 
 
 async def ask_some(
-    nodes: Iterable[NodeRow],
-    ask: Callable[[NodeRow], Awaitable[Answer]],
-    calls_max: int = _CALLS_MAX,
+    nodes: Iterable[NodeRow], ask: Callable[[NodeRow], Awaitable[Answer]]
 ) -> tuple[list[Answer], list[image_pb2.NodeFailure]]:
     """Ask the agents of some nodes. Arguments and result are those of `ask_nodes`."""
     answers: dict[str, Answer | image_pb2.NodeFailure] = {}
@@ -277,7 +271,7 @@ async def ask_some(
     async def ask_one(row: NodeRow) -> None:
         answers[row.name] = await or_failure(row, ask(row))
 
-    await for_each_node(nodes, ask_one, calls_max)
+    await for_each_node(nodes, ask_one, _CALLS_MAX)
     ordered = [answer for _, answer in sorted(answers.items())]
     return (
         [each for each in ordered if not isinstance(each, image_pb2.NodeFailure)],

@@ -218,6 +218,17 @@ def image_owner(machine: Machine, project: str | None = None) -> str:
     return machine.image_owner(current_project() if project is None else project)
 
 
+async def read_project(api: ApiContext, context: Context) -> tuple[Machine, str]:
+    """Return `latest_machine`, and the owner of the saved data of the current project.
+
+    Raises:
+        NotFoundError: There is no such project.
+    """
+    machine = await latest_machine(api, context)
+    check_project(machine, current_project())
+    return machine, image_owner(machine)
+
+
 def check_project(machine: Machine, project: str) -> None:
     """Check that a project exists, so that a wrong name does not look like an empty project.
 

@@ -126,12 +126,6 @@ def regional_metadata(region: str) -> tuple[tuple[str, str | bytes], ...]:
     return ((REGION, region), *(pair for pair in metadata if pair[0] not in (FORWARDED, REGION)))
 
 
-def _return_or_raise(outcome: Response | PrismError) -> Response:
-    if isinstance(outcome, PrismError):
-        raise outcome
-    return outcome
-
-
 class Forwarder:
     """Serves writes here or on the leader, and tries again when the leader changes.
 
@@ -158,7 +152,7 @@ class Forwarder:
         request: Request,
         context: grpc.aio.ServicerContext[Request, Response],
         local: Callable[[Request, float], Awaitable[Response]],
-        resolve_retry: Callable[[Response | PrismError], Response] = _return_or_raise,
+        resolve_retry: Callable[[Response], Response] = lambda response: response,
         begun: Callable[[Request, float], Awaitable[Response]] | None = None,
     ) -> Response:
         """Serve a write, and return its response. A forwarded call returns it as encoded bytes.
@@ -170,8 +164,7 @@ class Forwarder:
             request: The request.
             context: The client's call; its deadline applies.
             local: Serves the request on this member if it leads, within the given seconds.
-            resolve_retry: Takes the outcome of an attempt if an earlier attempt may have succeeded,
-                and returns the response or raises the error for the client.
+            resolve_retry: Corrects a response if an earlier attempt may have succeeded.
             begun: Finishes a first attempt that this member has begun while it was the leader.
 
         Raises:
@@ -212,8 +205,10 @@ class Forwarder:
                     caller.note_failed_attempt(started)
             if unknown is not None and isinstance(outcome, PrismError):
                 outcome = reply_if_removed(request, outcome) or outcome
+            if isinstance(outcome, PrismError):
+                raise outcome
             if outcome is not None:
-                return _return_or_raise(outcome) if unknown is None else resolve_retry(outcome)
+                return outcome if unknown is None else resolve_retry(outcome)
             # An attempt may take long. Only the time without a leader counts.
             leader_deadline_s = min(deadline_s, leader_deadline_s + time.monotonic() - started)
             if time.monotonic() >= leader_deadline_s:

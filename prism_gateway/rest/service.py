@@ -9,7 +9,7 @@ from typing import Final
 from google.protobuf.message import Message
 
 from prism_client.aio.connection import Connection
-from prism_contract.errors import PrismError, TooManyCallsError
+from prism_contract.errors import TooManyCallsError
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_contract.numerals import parse_integer
 from prism_contract.tokens import split_token
@@ -28,11 +28,9 @@ from prism_gateway.responses import (
     send_response,
     wait_for_disconnect,
 )
-from prism_gateway.responses import Message as Event
 from prism_gateway.rest import logins
 from prism_gateway.rest.access import Access, read_query
 from prism_gateway.rest.calls import Call, continue_after
-from prism_gateway.rest.errors import send_api_error
 from prism_gateway.rest.messages import convert, read_requests, set_field
 from prism_gateway.rest.openapi import describe_api
 from prism_gateway.rest.raw_bodies import download, upload
@@ -71,30 +69,18 @@ class RestApi:
         return path.startswith((_CALLS, logins.PREFIX)) or path in (_SESSION, _DESCRIPTION)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a request."""
-        has_begun = False
-
-        async def watched_send(event: Event) -> None:
-            nonlocal has_begun
-            has_begun = True
-            await send(event)
-
-        try:
-            if scope["type"] == "websocket" and not scope["path"].startswith(_CALLS):
-                raise RefusedError(400, f"{scope['path'][:200]}: this is not a WebSocket")
-            if scope["path"] == _SESSION:
-                await self._sessions(scope, receive, watched_send)
-            elif scope["path"].startswith(logins.PREFIX):
-                await self._logins(scope, watched_send)
-            elif scope["path"] == _DESCRIPTION:
-                check_method(scope, "GET", "HEAD")
-                await send_response(watched_send, 200, describe_api())
-            else:
-                await self._serve(scope, receive, watched_send)
-        except PrismError as error:
-            if has_begun:
-                raise
-            await send_api_error(send, error)
+        """Serve a request. `GatewayApp` sends its errors."""
+        if scope["type"] == "websocket" and not scope["path"].startswith(_CALLS):
+            raise RefusedError(400, f"{scope['path'][:200]}: this is not a WebSocket")
+        if scope["path"] == _SESSION:
+            await self._sessions(scope, receive, send)
+        elif scope["path"].startswith(logins.PREFIX):
+            await self._logins(scope, send)
+        elif scope["path"] == _DESCRIPTION:
+            check_method(scope, "GET", "HEAD")
+            await send_response(send, 200, describe_api())
+        else:
+            await self._serve(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope.get("method", "")  # a WebSocket has none

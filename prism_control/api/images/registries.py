@@ -22,7 +22,7 @@ from prism_control.calls.context import (
     check_project,
     commit,
     current_project,
-    latest_machine,
+    read_project,
     require_version,
     wait_for_members,
 )
@@ -86,10 +86,9 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         self, request: image_pb2.ListLoginsRequest, context: Context
     ) -> image_pb2.ListLoginsResponse:
         """List the registries with their users: those of the project, then those of the cluster."""
-        machine = await latest_machine(self._api, context)
-        project = current_project()
-        check_project(machine, project)
-        logins = [*machine.registry_logins(project or DEFAULT_PROJECT), *machine.registry_logins()]
+        machine, _ = await read_project(self._api, context)
+        project = current_project() or DEFAULT_PROJECT
+        logins = [*machine.registry_logins(project), *machine.registry_logins()]
         return image_pb2.ListLoginsResponse(logins=map(_proto, logins))
 
     def _find(self, registry: str, project: str) -> image_pb2.RegistryLogin:

@@ -34,10 +34,9 @@ from prism_control.calls.agent_calls import (
 )
 from prism_control.calls.context import (
     ApiContext,
-    check_project,
     current_project,
     image_owner,
-    latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.data import records
@@ -208,9 +207,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         """Remove an image from one node or from the cluster."""
         request.image = check_image(request.image)
         return await self._api.forwarder.call(
-            request,
-            context,
-            lambda request, _left_s: self._remove(request, context),
+            request, context, lambda request, _left_s: self._remove(request, context)
         )
 
     async def _remove(
@@ -352,9 +349,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 "shared: needs the role operator, because it affects all projects",
                 metadata={"role": "operator"},
             )
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
-        return machine, SHARED if shared else image_owner(machine)
+        machine, owner = await read_project(self._api, context)
+        return machine, SHARED if shared else owner
 
 
 def _has_expected_digest(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:

@@ -347,17 +347,12 @@ def _without_large_fields(row: SandboxRow) -> SandboxRow:
     return replace(row, spec=spec)
 
 
-def resolve_batch_retry(outcome: bytes | PrismError) -> bytes:
+def resolve_batch_retry(outcome: bytes) -> bytes:
     """Return the response to a batch that was sent again after an attempt with unknown outcome.
 
     An item that was not proposed this time may have been committed the first time. Its result
     becomes OUTCOME_UNKNOWN.
-
-    Raises:
-        PrismError: The whole batch failed.
     """
-    if isinstance(outcome, PrismError):
-        raise outcome
     # Both batch responses have the results in the same field.
     response = sandbox_pb2.BatchCreateSandboxesResponse.FromString(outcome)
     unknown = OutcomeUnknownError(

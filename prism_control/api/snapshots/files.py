@@ -16,10 +16,9 @@ from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
 from prism_control.calls.context import (
     ApiContext,
-    check_project,
-    current_project,
     image_owner,
     latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context
 from prism_control.calls.gate import HAS_DISK, Gate
@@ -77,8 +76,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
     async def serve(self, path: str, request: Any, context: Context) -> AsyncGenerator[bytes, None]:
         """Yield the responses to a call of any method."""
         names = _check(request)
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
+        await read_project(self._api, context)
         if "snapshot" in names:
             responses = self._serve(path, request, context, None)
         else:

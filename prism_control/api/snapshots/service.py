@@ -13,10 +13,7 @@ from prism_control.calls import validation
 from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, ask_some, call_agent, call_options
 from prism_control.calls.context import (
     ApiContext,
-    check_project,
-    current_project,
-    image_owner,
-    latest_machine,
+    read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.data import records
@@ -26,7 +23,6 @@ from prism_control.data.histories.steps import describe_step, find_step
 from prism_control.data.quota import StoredQuota
 from prism_control.data.snapshots.messages import from_row, position, snapshots_of, without_owners
 from prism_control.data.snapshots.named import create_snapshot, delete_snapshot, reporting_nodes
-from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow
 from prism_daemon_base import loop_turns
 from prism_daemon_base.objects import unknown_name
@@ -81,7 +77,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             snapshots = (await call_agent(call, node.name)).snapshots
             return [_as_unknown(each) for each in snapshots if SNAPSHOT + each.name in unknown]
 
-        machine, owner = await self._read(context)
+        machine, owner = await read_project(self._api, context)
         rows = [it for it in machine.catalogue.of_owner(owner) if it.is_snapshot and it.is_listed]
         unknown = records.unknown_snapshots(machine, owner)
         listed = await loop_turns.collect(without_owners(from_row(machine, it)) for it in rows)
@@ -102,7 +98,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def GetSnapshot(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
         """Return a snapshot with the nodes that have it, or that of another region."""
         validate_name(request.name, "name")
-        machine, owner = await self._read(context)
+        machine, owner = await read_project(self._api, context)
         name = add_owner(owner, SNAPSHOT + request.name)
         if (row := machine.catalogue.named(name)) is not None:
             return without_owners(from_row(machine, row))
@@ -138,26 +134,14 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             text = "name: a step cannot be removed alone: see `prismctl history rm`"
             raise InvalidArgumentError(text, field="name")
         return await self._api.forwarder.call(
-            request,
-            context,
-            lambda request, _left_s: self._delete(request, context),
+            request, context, lambda request, _left_s: self._delete(request, context)
         )
 
     async def _delete(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        _, owner = await self._read(context)
+        _, owner = await read_project(self._api, context)
         return await delete_snapshot(self._api, add_owner(owner, SNAPSHOT + request.name))
-
-    async def _read(self, context: Context) -> tuple[Machine, str]:
-        """Return the latest state, and the owner of the snapshots of the current project.
-
-        Raises:
-            NotFoundError: There is no such project.
-        """
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
-        return machine, image_owner(machine)
 
 
 def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:
