@@ -31,7 +31,7 @@ from prism_control.calls.context import (
     commit,
     current_project,
     full_name,
-    latest_machine,
+    read_project,
     wait_for_members,
 )
 from prism_control.calls.forward import Context
@@ -137,8 +137,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
         self, request: pb.ListSecretsRequest, context: Context
     ) -> pb.ListSecretsResponse:
         """Return all secrets of the project, without their values."""
-        machine = await latest_machine(self._api, context)
-        check_project(machine, current_project())
+        machine, _ = await read_project(self._api, context)
         rows = (row for row in machine.secrets() if row.name == full_name(plain_name(row.name)))
         return pb.ListSecretsResponse(secrets=map(_proto, rows))
 
@@ -159,7 +158,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
             ]
             await wait_for_pending_deletes(self._api, users, left_s)
             if secret := self._api.machine().secret(command.name):
-                check_older_than_call(f"secret {request.name}", secret.update_ms)
+                check_older_than_call(self._api, f"secret {request.name}", secret.update_ms)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
