@@ -24,7 +24,8 @@ BASE_UNAVAILABLE: Final = "base_unavailable"
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 #: The reason of a command that has used more than its `cpu_time`.
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
-#: The reason of a command that has reached its timeout because it had to wait for a CPU.
+#: The reason of a command that has reached its timeout because it had to wait for a CPU, or whose
+#: node cannot tell whether it has used more than its `cpu_time`.
 NODE_OVERLOADED: Final = "NODE_OVERLOADED"
 #: The `wait_reason` of a sandbox that starts when other sandboxes have ended.
 CLUSTER_FULL: Final = "CLUSTER_FULL"

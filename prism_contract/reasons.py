@@ -30,6 +30,8 @@ Trait = Literal[
     "pressure",  # a program can provoke it on an overcommitted node, but it also hits others
     "denied",  # the caller, or the user in the sandbox, lacks a permission
     "full",  # a disk or a quota has no room
+    "no_object",  # the object of the cluster that a call names does not exist
+    "no_file",  # there is nothing at a path
     "no_image",  # the registry does not have the image, or hides it
     "registry_down",  # the node has already waited for the registry, so a pull is not repeated
     "import_resumes",  # another attempt continues the import of a data set
@@ -52,13 +54,14 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         NOT_EXECUTABLE: not_started
     """,
     ("sandbox", "INVALID_ARGUMENT"): "ID_TOO_LARGE",
-    ("sandbox", "NOT_FOUND"): "FILE_NOT_FOUND",
+    ("sandbox", "NOT_FOUND"): "FILE_NOT_FOUND: no_file",
     ("sandbox", "ALREADY_EXISTS"): "FILE_EXISTS",
     ("sandbox", "FAILED_PRECONDITION"): """
         ATTRIBUTES_NOT_STORED CHANGES_REFUSED CONNECTION_RESET PORT_BUSY PORT_CLOSED SANDBOX_RUNNING
         FILE_IN_MEMORY FILE_MOVED FILE_NOT_REGULAR FILE_OF_THE_KERNEL
         FILE_E2BIG FILE_EAGAIN FILE_EBUSY FILE_EFBIG FILE_EINVAL FILE_EISDIR FILE_ELOOP FILE_EMLINK
-        FILE_ENAMETOOLONG FILE_ENOTDIR FILE_ENOTEMPTY FILE_ENXIO FILE_ETXTBSY FILE_EXDEV
+        FILE_ENAMETOOLONG FILE_ENOTEMPTY FILE_ENXIO FILE_ETXTBSY FILE_EXDEV
+        FILE_ENOTDIR: no_file
         FILE_EACCES FILE_EPERM FILE_EROFS: denied
         TOO_DEEP TOO_MANY_DIRECTORIES TOO_MANY_FILES
         EXEC_ENDED: not_running
@@ -79,10 +82,10 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         DOCKERFILE_INVALID REQUEST_ID_REUSED
     """,
     ("caller", "NOT_FOUND"): """
-        HISTORY_NOT_FOUND RECORDING_NOT_FOUND
-        IMAGE_NOT_FOUND: no_image
-        NOT_FOUND: not_running not_started
-        SNAPSHOT_NOT_FOUND: bad_snapshot
+        HISTORY_NOT_FOUND RECORDING_NOT_FOUND: no_object
+        IMAGE_NOT_FOUND: no_object no_image
+        NOT_FOUND: no_object not_running not_started
+        SNAPSHOT_NOT_FOUND: no_object bad_snapshot
     """,
     ("caller", "ALREADY_EXISTS"): "ALREADY_EXISTS",
     ("caller", "FAILED_PRECONDITION"): """

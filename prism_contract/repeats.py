@@ -12,9 +12,10 @@ from google.protobuf.message_factory import GetMessageClass
 from prism.retry.v1 import retry_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
+from prism_contract.reasons import has_trait
 
 Request = TypeVar("Request", bound=Message)
 
@@ -30,16 +31,6 @@ FileChange = (
     | pb.MakeLinkRequest
     | pb.MoveFileRequest
     | pb.RemoveFileRequest
-)
-#: The reasons that mean: the object of a removal does not exist.
-_MISSING: Final = frozenset(
-    {
-        NotFoundError.reason,
-        "HISTORY_NOT_FOUND",
-        "IMAGE_NOT_FOUND",
-        "RECORDING_NOT_FOUND",
-        "SNAPSHOT_NOT_FOUND",
-    }
 )
 
 
@@ -72,7 +63,8 @@ def reply_if_removed(request: Message, error: PrismError) -> Any:
 
     Use it only after an attempt with an unknown outcome, which may have removed the object.
     """
-    if error.reason not in _MISSING or retry_class(request) != retry_pb2.RETRY_CLASS_REMOVAL:
+    is_removal = retry_class(request) == retry_pb2.RETRY_CLASS_REMOVAL
+    if not is_removal or not has_trait(error.reason, "no_object"):
         return None
     return GetMessageClass(method_of(request.DESCRIPTOR).output_type)()
 

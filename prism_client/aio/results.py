@@ -189,7 +189,8 @@ class ExecTimeoutError(ExecError, TimeoutError):
     """A command was killed at its `timeout` or its `cpu_time`. Check `origin` before you score it.
 
     The reasons COMMAND_TIMEOUT and CPU_TIME_EXCEEDED have the origin "sandbox". NODE_OVERLOADED has
-    the origin "cluster": the command has waited for a CPU for over a third of its `timeout`.
+    the origin "cluster": the command has waited for a CPU for over a third of its `timeout`, or
+    its node cannot tell whether it has exceeded its `cpu_time`.
     """
 
     reason = "COMMAND_TIMEOUT"
@@ -307,9 +308,12 @@ def check_cluster_faults(result: Result, timeout_s: float | None = None) -> None
         raise LeaseExpiredError(result)
     error: ClientError
     if result.reason == NODE_OVERLOADED:
+        problem = "the node could not measure the command's CPU time"
+        if result.exit_code:  # a command that was killed at its timeout has failed
+            problem = f"{_describe_timeout(timeout_s)} on an overloaded node, or {problem}"
         error = ExecTimeoutError(
-            f"{_describe_timeout(timeout_s)} on an overloaded node ({NODE_OVERLOADED}: the cluster "
-            "has caused this, so try again, or reserve CPU for the sandbox)",
+            f"{problem} ({NODE_OVERLOADED}: the cluster has caused this, so try again, or reserve "
+            "CPU for the sandbox)",
             result,
         )
     else:

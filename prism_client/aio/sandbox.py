@@ -48,17 +48,14 @@ from prism_client.aio.watching import (
     wait_for_start,
 )
 from prism_client.arguments import (
-    check_list,
-    check_texts,
     new_ttl,
     to_bytes,
-    to_millicores,
     to_seconds,
 )
 from prism_client.hints import HintsMixin
-from prism_client.options.apply import name_option
+from prism_client.options.apply import make_spec, name_option
 from prism_client.ports import to_target
-from prism_client.spec_texts import parse_network, parse_rules
+from prism_client.spec_texts import parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
 
@@ -487,24 +484,25 @@ class AsyncSandbox(HintsMixin):
             NoCapacityError: The node lacks the resources. Nothing has changed.
             WrongStateError: The sandbox has no network and cannot get one; see `allow`.
         """
-        check_list("allow", allow)
-        check_list("allow_dns", allow_dns)
-        limits = pb.Limits(
-            cpu_millicores=to_millicores("cpu", cpu),
-            memory_bytes=to_bytes("memory", memory),
-            disk_bytes=to_bytes("disk", disk),
-            processes_max=processes or 0,
-            reserved_cpu_millicores=to_millicores("reserved_cpu", reserved_cpu),
-            reserved_memory_bytes=to_bytes("reserved_memory", reserved_memory),
+        spec = make_spec(
+            {
+                "labels": labels,
+                "cpu": cpu,
+                "memory": memory,
+                "disk": disk,
+                "processes": processes,
+                "reserved_cpu": reserved_cpu,
+                "reserved_memory": reserved_memory,
+                "allow": allow,
+                "allow_dns": allow_dns,
+            }
         )
-        request = pb.UpdateSandboxRequest(
-            labels=check_texts("labels", labels),
-            ttl=new_ttl(ttl),
-            limits=limits if limits.ByteSize() else None,
-            network=None
-            if allow is None and allow_dns is None
-            else parse_network(allow or (), allow_dns or ()),
-        )
+        request = pb.UpdateSandboxRequest(labels=spec.labels, ttl=new_ttl(ttl))
+        if spec.limits.ByteSize():
+            request.limits.CopyFrom(spec.limits)
+        if allow is not None or allow_dns is not None:
+            request.network.CopyFrom(spec.network)
+            request.network.mode = pb.NETWORK_MODE_EGRESS  # also without any rule
         await self._wait_for_start()
         try:
             await sandboxes.update(self._reference, request)
@@ -633,7 +631,7 @@ class AsyncSandbox(HintsMixin):
             WrongStateError: The sandbox is a virtual machine that is paused.
         """
         since = self._snapshot_name(since)
-        return await compare(self._reference, since, path)
+        return await compare(self._connection, since, path, sandbox=self._reference)
 
     async def submission(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import ExitStack, aclosing
+from contextlib import AbstractContextManager, ExitStack, aclosing, nullcontext
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -33,6 +33,7 @@ from prism_client.aio.operations.snapshot_files import (
 from prism_client.arguments import check_text
 from prism_client.errors import ClientError, check_size
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.reasons import has_trait
 from prism_contract.threads import run_in_thread
 
 Format = Literal["tar", "patch", "text-patch"]
@@ -76,19 +77,24 @@ async def _join(
 
 
 async def compare(
-    source: SandboxRef | Connection, since: str, path: str, snapshot: str = ""
+    connection: Connection,
+    since: str,
+    path: str,
+    *,
+    sandbox: SandboxRef | None = None,
+    snapshot: str = "",
 ) -> AsyncDiff:
-    """Return the changes in a sandbox, or with a connection those in a snapshot."""
-    sandbox = source if isinstance(source, SandboxRef) else SandboxRef(source, "")
+    """Return the changes in a sandbox or in a snapshot."""
     request = pb.ListChangesRequest(
-        sandbox=sandbox.id,
+        sandbox=sandbox.id if sandbox else "",
         snapshot=snapshot,
         since=check_text("since", since),
         path=check_text("path", path),
     )
-    with sandbox.checking_recoveries():
-        changes = (await list_changes(sandbox.connection, request)).changes
-    return AsyncDiff(sandbox, request, changes)
+    checking_recoveries = sandbox.checking_recoveries if sandbox else nullcontext
+    with checking_recoveries():
+        changes = (await list_changes(connection, request)).changes
+    return AsyncDiff(connection, request, changes, checking_recoveries)
 
 
 class AsyncDiff:
@@ -100,10 +106,14 @@ class AsyncDiff:
     """
 
     def __init__(
-        self, sandbox: SandboxRef, request: pb.ListChangesRequest, changes: Iterable[pb.Change]
+        self,
+        connection: Connection,
+        request: pb.ListChangesRequest,
+        changes: Iterable[pb.Change],
+        checking_recoveries: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        self._connection = sandbox.connection
-        self._sandbox = sandbox
+        self._connection = connection
+        self._checking_recoveries = checking_recoveries
         self._request = request
         self._paths: dict[int, list[str]] = {kind: [] for kind in pb.ChangeType.values()}
         for change in changes:
@@ -151,7 +161,7 @@ class AsyncDiff:
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
         request = self._read_request(path, "patch", with_ignored)
-        with self._sandbox.checking_recoveries():
+        with self._checking_recoveries():
             return await read_patch(self._connection, request, limit)
 
     async def save(
@@ -183,7 +193,7 @@ class AsyncDiff:
 
         try:
             target = resolve_local(destination)
-            with ExitStack() as stack, self._sandbox.checking_recoveries():
+            with ExitStack() as stack, self._checking_recoveries():
                 # The stack closes the file even if a cancellation drops the result.
                 file = await run_in_thread(lambda: stack.enter_context(open(target, "wb")))
                 reset = rewind if file.seekable() else None
@@ -268,7 +278,7 @@ class AsyncSnapshotFiles:
         try:
             await self.stat(path)
         except PrismError as error:
-            if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
+            if not has_trait(error.reason, "no_file"):
                 raise
             return False
         return True

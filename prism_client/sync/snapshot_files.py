@@ -7,11 +7,7 @@ from __future__ import annotations
 
 import os
 
-from prism_client.aio.copying import (
-    DOWNLOAD_LIMIT_BYTES,
-    READ_LIMIT_BYTES,
-    CopyResult,
-)
+from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, READ_LIMIT_BYTES, CopyResult
 from prism_client.aio.models import FileInfo
 from prism_client.aio.operations.snapshot_files import DIFF_BYTES_MAX
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, AsyncSnapshotFiles, Format

@@ -26,6 +26,10 @@ BROKEN_WRITE: Final = "Internal error from Core"
 #: Parts of the messages with which gRPC and Prism's server refuse a request for its size. Their
 #: status is RESOURCE_EXHAUSTED, as if the server were busy.
 _REQUEST_TOO_LARGE: Final = ("Sent message larger than max", "a message of the client is longer")
+#: Prism's server refuses a call with this message before it reads the call, and sends no details.
+_SERVER_FULL: Final = "too many calls are in progress: retry later"
+#: The retry delay after that refusal.
+_SERVER_FULL_RETRY_S: Final = 1.0
 _CODE_OF_VALUE: Final = {code.value[0]: code for code in grpc.StatusCode}
 #: Parts of gRPC's own messages, and what they mean.
 _CONNECTION_FAILURES: Final = {
@@ -146,6 +150,9 @@ def from_rpc_error(error: grpc.RpcError) -> RemoteError:
             "put large data into a file, or send it as the input of a command"
         )
         return RemoteError(to_status(errors.InvalidArgumentError(text)))
+    if is_exhausted and message == _SERVER_FULL:
+        full = errors.TooManyCallsError(message, retry_after_s=_SERVER_FULL_RETRY_S)
+        return RemoteError(to_status(full))
     if code is grpc.StatusCode.INTERNAL and message == BROKEN_WRITE:
         code = grpc.StatusCode.UNAVAILABLE
         message = "the connection broke while sending"

@@ -21,7 +21,6 @@ from prism_client.aio import channels
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import take_submission
 from prism_client.aio.operations.images import list_images, list_snapshots
-from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.snapshot_files import list_changes
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles
 from prism_client.aio.stored import AsyncImages
@@ -117,7 +116,7 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
     assert taken.files["/w/a"].data == content
     assert taken.ignored == ["/other"]
     assert await AsyncSnapshotFiles(connection, "task").read_bytes("/file") == data
-    diff = AsyncDiff(SandboxRef(connection, "sb"), files_pb2.ListChangesRequest(), [])
+    diff = AsyncDiff(connection, files_pb2.ListChangesRequest(), [])
     await diff.save(tmp_path / "a.tar")
     assert (tmp_path / "a.tar").read_bytes() == data
 

@@ -4,6 +4,7 @@ The model: a call ends with the first answer that is not a temporary fault, or a
 """
 
 import random
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import replace
@@ -17,12 +18,16 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client import AsyncFiles, AsyncPrism, AsyncSandbox, Submission
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import files
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.sandbox import reference_of
 from prism_client.config import ClientConfig
 from prism_contract import errors, limits
-from prism_contract.causes import Condition
+from prism_contract.causes import KNOWN_RECOVERIES, Condition
 from prism_contract.errors import SandboxRestoredError
+from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
-from tests.rigs.fakes.prism import BROKEN, FakePrism
+from tests.rigs.fakes.prism import BROKEN, WAIT_S, FakePrism
 from tests.rigs.seeds import more
 
 _LONG_RECOVERY = Condition("a", "SCHEDULED", "NODE_LOST").explain(errors.DeadlineError("late"))
@@ -149,3 +154,63 @@ async def test_a_grader_leaves_out_the_changes_below_an_inherited_mount(
     )
     async with AsyncPrism(fake.address) as prism, prism.create_grader(submission):
         remove.assert_called_once_with("/a/b", recursive=True)
+
+
+@pytest.mark.parametrize("method", ["StatFile", "ReadFile", "WriteFile"])
+async def test_a_call_that_a_full_server_has_refused_is_repeated(
+    fake: FakePrism,
+    sandbox: AsyncSandbox,
+    method: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_contract.rpc.status._SERVER_FULL_RETRY_S", 0)
+    monkeypatch.setattr("tests.rigs.fakes.prism.DETAILS_KEY", "unknown-bin")  # it has no details
+    text = "too many calls are in progress: retry later"
+    fake.fail(
+        method, RemoteError(status_pb2.Status(code=code_pb2.RESOURCE_EXHAUSTED, message=text))
+    )
+    await CALLS[method](sandbox, tmp_path)
+    assert len(fake.requests(method)) == 2
+
+
+async def _chunks() -> AsyncIterator[bytes]:
+    yield b"text"
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_a_write_that_gets_no_answer_ends_at_its_timeout(
+    fake: FakePrism, sandbox: AsyncSandbox, is_stream: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_over = threading.Event()
+    monkeypatch.setattr(fake, "WriteFile", lambda *_: is_over.wait(WAIT_S), raising=False)
+    reference = reference_of(sandbox)
+    reference.connection.timeout_s = 0.3
+    write: Awaitable[object]
+    if is_stream:
+        write = files.write_stream(reference, sandbox_pb2.WriteFileRequest(path="a"), _chunks())
+    else:
+        write = files.write(reference, "a", b"text")
+    with pytest.raises(errors.PrismError) as caught:
+        await write
+    is_over.set()
+    assert caught.value.reason == "STALLED"
+
+
+@pytest.mark.parametrize("method", ["ReadFile", "ReadArchive"])
+async def test_a_streamed_read_sends_the_known_recoveries_and_leaks_none(
+    fake: FakePrism, sandbox: AsyncSandbox, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = []
+
+    async def stream(*_: object, **__: object) -> AsyncIterator[Any]:
+        sent.append(dict(extra_metadata.get()).get(KNOWN_RECOVERIES))
+        yield sandbox_pb2.ReadFileResponse(data=b"text")
+
+    reference = SandboxRef(reference_of(sandbox).connection, fake.put("b", recoveries=2))
+    monkeypatch.setattr(reference.connection, "stream", stream)
+    is_file = method == "ReadFile"
+    parts = files.read_stream(reference, "a") if is_file else files.read_archive(reference, "a", "")
+    async for _ in parts:
+        assert not extra_metadata.get()
+    assert sent == ["2"]

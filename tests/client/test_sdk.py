@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -38,6 +38,7 @@ from prism_client import (
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.batches import split_into_chunks
 from prism_client.aio.operations.waking import ensure_running
+from prism_client.aio.results import ExecTimeoutError, Result, check_cluster_faults
 from prism_client.aio.watching import READY, wait_until
 from prism_client.config import ClientConfig
 from prism_client.ports import WAKE
@@ -79,6 +80,31 @@ async def test_sandbox_is_deleted_at_the_end_of_the_block(fake: FakePrism) -> No
     assert fake.requests("CreateSandbox")[0].spec.ttl.seconds == 5400
     assert fake.requests("UpdateSandbox")[0].limits == pb.Limits(reserved_cpu_millicores=500)
     assert [each.sandbox for each in fake.requests("DeleteSandbox")] == [sandbox.id]
+
+
+async def test_an_update_checks_its_options_as_a_create_does(fake: FakePrism) -> None:
+    async with AsyncSandbox.create() as sandbox:
+        for wrong in ({"processes": 1}, {"processes": 2**31}, {"memory": 2**64}):
+            with pytest.raises(InvalidArgumentError) as error:
+                await sandbox.update(**cast("Any", wrong))
+            assert error.value.field in wrong
+        await sandbox.update(allow=[], labels={"team": ""})
+    (request,) = fake.requests("UpdateSandbox")
+    assert request.network == pb.Network(mode=pb.NETWORK_MODE_EGRESS)
+    assert request.labels == {"team": ""}
+    assert not request.HasField("limits")
+
+
+async def test_a_session_of_none_is_no_session() -> None:
+    async with AsyncSandbox.create() as sandbox:
+        assert (await sandbox.exec(["true"], session=cast("Any", None))).exit_code == 0
+
+
+@pytest.mark.parametrize("exit_code", [0, 137])
+def test_a_command_that_has_succeeded_is_not_said_to_have_timed_out(exit_code: int) -> None:
+    with pytest.raises(ExecTimeoutError, match="could not measure") as error:
+        check_cluster_faults(Result(exit_code, reason="NODE_OVERLOADED"), 5)
+    assert ("longer than 5 s" in error.value.message) == bool(exit_code)
 
 
 async def test_result_has_the_output_and_the_exit_status() -> None:

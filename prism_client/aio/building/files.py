@@ -26,6 +26,7 @@ from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.reasons import has_trait
 from prism_contract.threads import run_in_thread
 from prism_formats.archive.parts import Part
 from prism_formats.dockerfile.parser import Instruction
@@ -261,7 +262,7 @@ async def resolve(sandbox: AsyncSandbox, path: str) -> Resolved:
         try:
             info = await sandbox.files.stat(following)
         except PrismError as error:
-            if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
+            if not has_trait(error.reason, "no_file"):
                 raise
             return Resolved(
                 posixpath.normpath(posixpath.join(following, *names[::-1])), "", current

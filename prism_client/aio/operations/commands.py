@@ -74,7 +74,7 @@ def describe(
 
     `terminal` has the rows and the columns. A command with a terminal always has an input.
     """
-    session = check_text("session", options.get("session", ""))
+    session = check_text("session", options.get("session") or "")
     listed_argv = options.get("listed_argv", ())
     script = ""
     if session or options.get("bash"):

@@ -3,20 +3,22 @@
 `user` is the user whose permissions apply, and who owns new files.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterable
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Reconnection
-from prism_client.aio.links import Attempts
+from prism_client.aio.links import Stubs
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.downloads import download
-from prism_client.aio.streams.requests import RequestStream
+from prism_client.aio.streams.requests import RequestStream, Upload
 from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError, check_size
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.reasons import has_trait
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 
@@ -42,7 +44,7 @@ async def find(sandbox: SandboxRef, path: str, *, user: str = "") -> pb.FileInfo
     try:
         return await stat(sandbox, path, user=user)
     except PrismError as error:
-        if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
+        if not has_trait(error.reason, "no_file"):
             raise
         return None
 
@@ -130,12 +132,10 @@ def read_stream(
     sandbox: SandboxRef, path: str, *, user: str = "", offset: int = 0
 ) -> AsyncGenerator[pb.ReadFileResponse, None]:
     """Yield the contents of a file from an offset on, for a caller that passes each part on."""
-    connection = sandbox.connection
     request = pb.ReadFileRequest(
         sandbox=sandbox.id, path=check_text("path", path), user=user, offset=offset
     )
-    timeout_s = connection.sandbox_timeout_s
-    return download(connection, lambda stubs: stubs.sandboxes.ReadFile, request, timeout_s)
+    return _download(sandbox, lambda stubs: stubs.sandboxes.ReadFile, request)
 
 
 def read_archive(
@@ -145,26 +145,38 @@ def read_archive(
     request = pb.ReadArchiveRequest(
         sandbox=sandbox.id, path=path.encode(), name=name.encode(), with_privileges=True
     )
-    return download(sandbox.connection, lambda stubs: stubs.sandboxes.ReadArchive, request)
+    return _download(sandbox, lambda stubs: stubs.sandboxes.ReadArchive, request)
+
+
+async def _download(
+    sandbox: SandboxRef, method: Callable[[Stubs], Any], request: Any
+) -> AsyncGenerator[Any, None]:
+    connection = sandbox.connection
+    parts = download(connection, method, request, connection.sandbox_timeout_s)
+    async with aclosing(parts):
+        # The block must not span a `yield`. Later attempts send what the first one has sent.
+        with sandbox.checking_recoveries():
+            part = await anext(parts, None)
+        while part is not None:
+            yield part
+            part = await anext(parts, None)
 
 
 async def write(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
     """Write a file whose directory exists. An interrupted write changes nothing, and is retried."""
     first = pb.WriteFileRequest(
-        path=check_text("path", path), mode=mode, data=data[:CHUNK_BYTES_MAX]
+        sandbox=sandbox.id, path=check_text("path", path), mode=mode, data=data[:CHUNK_BYTES_MAX]
     )
     first = with_request_id(first)
     reconnection = Reconnection(sandbox.connection, on_sandbox=True)
     with sandbox.checking_recoveries():
         while True:
             try:
-                stream = await open_write(sandbox, first, reconnection.attempts)
-                try:
-                    await _send(stream, data, CHUNK_BYTES_MAX)
-                    await _finish(sandbox, stream)
+                with Upload(sandbox.connection, sandbox.id) as upload:
+                    await upload.open(_write_file, first, reconnection.attempts)
+                    await _send(upload, data, CHUNK_BYTES_MAX)
+                    await upload.finish()
                     return
-                finally:
-                    stream.cancel()
             except (RemoteError, UnreachableError) as error:
                 await reconnection.wait(error)
 
@@ -173,39 +185,34 @@ async def write_stream(
     sandbox: SandboxRef, first: pb.WriteFileRequest, chunks: AsyncIterable[bytes]
 ) -> pb.FileInfo:
     """Write a file from a stream, without a retry. `first` has its path and settings."""
-    stream = await open_write(sandbox, first)
-    try:
+    first.sandbox = sandbox.id
+    with Upload(sandbox.connection, sandbox.id) as upload:
+        with sandbox.checking_recoveries():
+            await upload.open(_write_file, first)
         async for chunk in chunks:
-            if not await _send(stream, chunk):
+            if not await _send(upload, chunk):
                 break
-        return await _finish(sandbox, stream)
-    finally:
-        stream.cancel()
+        written: pb.FileInfo = await upload.finish()
+        return written
 
 
-async def open_write(
-    sandbox: SandboxRef, first: pb.WriteFileRequest, attempts: Attempts | None = None
-) -> RequestStream:
+async def open_write(sandbox: SandboxRef, first: pb.WriteFileRequest) -> RequestStream:
     """Begin a call that writes a file. The file appears when the call is finished."""
     first.sandbox = sandbox.id
     with sandbox.checking_recoveries():
-        return await RequestStream.open(
-            sandbox.connection, lambda stubs: stubs.sandboxes.WriteFile, first, attempts
-        )
+        return await RequestStream.open(sandbox.connection, _write_file, first)
 
 
-async def _send(stream: RequestStream, data: bytes, offset: int = 0) -> bool:
+def _write_file(stubs: Stubs) -> Any:
+    return stubs.sandboxes.WriteFile
+
+
+async def _send(upload: Upload, data: bytes, offset: int = 0) -> bool:
     """Send data from an offset on, and return whether the call still takes more."""
     for begin in range(offset, len(data), CHUNK_BYTES_MAX):
-        if not await stream.write(pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])):
+        if not await upload.write(pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])):
             return False
     return True
-
-
-async def _finish(sandbox: SandboxRef, stream: RequestStream) -> pb.FileInfo:
-    written: pb.FileInfo = await stream.finish()
-    sandbox.connection.note_durable_step(sandbox.id, written.durable_step)
-    return written
 
 
 async def write_with_parents(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:

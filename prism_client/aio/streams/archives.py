@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import Any, Final, TypeAlias, TypeVar
 
 import grpc
@@ -12,9 +12,8 @@ from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
-from prism_client.aio.streams.requests import RequestStream, wait_for_steps
-from prism_client.compat import wait_for
-from prism_client.errors import ClientError, UnreachableError
+from prism_client.aio.streams.requests import Upload
+from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, retry_delay_s
 from prism_contract.backoff import Backoff
 from prism_contract.errors import StepPendingError
@@ -174,44 +173,16 @@ async def send(
         ClientError: The node accepted no data within the connection's timeout.
         Exception: Any error from reading the archive.
     """
-    timeout_s = connection.sandbox_timeout_s
-    opened: RequestStream | None = None
-
-    async def in_time(operation: Coroutine[Any, Any, Result]) -> Result:
-        task = asyncio.get_running_loop().create_task(operation)
-        try:
-            if (await asyncio.wait((task,), timeout=timeout_s))[0]:
-                return task.result()
-            was_held = await wait_for_steps(connection, first.sandbox)
-            return await wait_for(task, timeout_s if was_held else 0)
-        finally:
-            task.cancel()
-
-    async def open_call() -> RequestStream:
-        nonlocal opened  # a cancelled `wait_for` drops the result
-        opened = await RequestStream.open(connection, lambda it: it.sandboxes.WriteArchive, first)
-        return opened
-
-    try:
-        call = await wait_for(open_call(), timeout_s)
+    in_thread = start_in_thread if is_pipe else run_in_thread
+    with Upload(connection, first.sandbox) as upload:
+        await upload.open(lambda stubs: stubs.sandboxes.WriteArchive, first)
         is_open = True
-        in_thread = start_in_thread if is_pipe else run_in_thread
         while is_open and (part := await in_thread(lambda: next(parts, None))) is not None:
             request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
-            is_open = await in_time(call.write(request))
+            is_open = await upload.write(request)
             on_sent(part)
-        response: pb.WriteArchiveResponse = await in_time(call.finish())
-        connection.note_durable_step(first.sandbox, response.durable_step)
+        response: pb.WriteArchiveResponse = await upload.finish()
         return response
-    except asyncio.TimeoutError as error:
-        if isinstance(error, OSError) and error.errno:  # ETIMEDOUT from reading the archive
-            raise
-        raise ClientError(
-            f"no data was transferred for {timeout_s:g} s", reason="STALLED"
-        ) from None
-    finally:
-        if opened is not None:
-            opened.cancel()
 
 
 def to_problems(protos: Iterable[pb.CopyProblem]) -> list[Problem]:

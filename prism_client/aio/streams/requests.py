@@ -2,20 +2,24 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import grpc
 from prism.history.v1 import history_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Attempts, Link, Stubs
+from prism_client.compat import wait_for
+from prism_client.errors import ClientError
 from prism_contract.direct import CONFIRM
 from prism_contract.errors import PrismError, SandboxSavedError
 from prism_contract.limits import MIB
 from prism_contract.repeats import FileChange, with_request_id
 from prism_contract.rpc.call_end import CallEnd
+
+Result = TypeVar("Result")
 
 #: Bytes of input that are kept for retransmission: more than the buffers of all connections between
 #: the client and the command can hold.
@@ -225,6 +229,60 @@ class _DirectUpload(RequestStream):
             if not await super().write(request):
                 return False
         return True
+
+
+class Upload:
+    """A call that writes files of a sandbox. The end of a `with` block cancels it.
+
+    Each method raises a `ClientError` with the reason STALLED if it takes longer than the timeout
+    for calls on a sandbox. The time in which the node stores a step does not count.
+    """
+
+    def __init__(self, connection: Connection, sandbox: str) -> None:
+        self._connection = connection
+        self._sandbox = sandbox
+        self._stream: RequestStream | None = None
+
+    def __enter__(self) -> "Upload":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._stream is not None:
+            self._stream.cancel()
+
+    async def open(
+        self, method: Callable[[Stubs], Any], first: Any, attempts: Attempts | None = None
+    ) -> None:
+        """Begin the call, as `RequestStream.open` does."""
+
+        async def begin() -> None:  # a cancellation would drop a returned stream
+            self._stream = await RequestStream.open(self._connection, method, first, attempts)
+
+        await self._in_time(begin())
+
+    async def write(self, request: Any) -> bool:
+        """Send a request, and return whether the call still takes more."""
+        return await self._in_time(cast("RequestStream", self._stream).write(request))
+
+    async def finish(self) -> Any:
+        """End the requests, and return the response."""
+        response = await self._in_time(cast("RequestStream", self._stream).finish())
+        self._connection.note_durable_step(self._sandbox, response.durable_step)
+        return response
+
+    async def _in_time(self, operation: Coroutine[Any, Any, Result]) -> Result:
+        timeout_s = self._connection.sandbox_timeout_s
+        task = asyncio.get_running_loop().create_task(operation)
+        try:
+            if (await asyncio.wait((task,), timeout=timeout_s))[0]:
+                return task.result()
+            was_held = await wait_for_steps(self._connection, self._sandbox)
+            return await wait_for(task, timeout_s if was_held else 0)
+        except asyncio.TimeoutError:
+            text = f"no data was transferred for {timeout_s:g} s"
+            raise ClientError(text, reason="STALLED") from None
+        finally:
+            task.cancel()
 
 
 class SingleRequest(RequestStream):

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import get_args
 
 import grpc
+import grpc.aio
 import pytest
 
 from prism_agent.guest.files.errors import translate_os_errors
@@ -17,7 +18,9 @@ from prism_contract import errors
 from prism_contract.causes import Condition
 from prism_contract.errors import DiskFullError, PrismError, SandboxGoneError, WrongStateError
 from prism_contract.reasons import BY_SANDBOX, REASONS, Trait, has_trait, read_table
-from prism_contract.rpc.status import RemoteError, code_of, to_status
+from prism_contract.rpc.status import RemoteError, code_of, from_rpc_error, to_status
+from prism_daemon_base.grpc_server.connection import TOO_MANY_CALLS
+from prism_daemon_base.grpc_server.headers import parse_status
 
 _ROOT = Path(__file__).parents[3]
 _NAME = re.compile("[A-Z][A-Z_0-9]*[A-Z]")
@@ -185,3 +188,12 @@ def test_status_comes_from_the_class_and_else_from_the_reason(
     error: PrismError, status: str
 ) -> None:
     assert code_of(error).name == status
+
+
+def test_the_refusal_of_a_full_server_gets_a_reason_and_a_delay() -> None:
+    sent = parse_status(TOO_MANY_CALLS)
+    assert sent is not None
+    empty = grpc.aio.Metadata()
+    error = from_rpc_error(grpc.aio.AioRpcError(sent.code, empty, empty, sent.message))
+    assert error.reason == "TOO_MANY_CALLS"
+    assert error.retry_after_s
