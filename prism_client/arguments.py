@@ -82,11 +82,7 @@ def to_argv(command: str | Sequence[str]) -> Sequence[str]:
 
 
 def to_seconds(name: str, duration: float | str) -> float:
-    """Return the seconds of a duration, which can also be text such as "10m".
-
-    Args:
-        name: Name of the argument, for error messages.
-        duration: The duration.
+    """Return the seconds of the argument `name`, which can also be text such as "10m".
 
     Raises:
         InvalidArgumentError: The text is not a duration, or it is out of range.

@@ -6,9 +6,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from typing import Any
 
-from prism_contract.errors import (
-    PrismError,
-)
+from prism_contract.errors import PrismError
 from prism_contract.threads import join
 
 

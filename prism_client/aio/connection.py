@@ -3,7 +3,7 @@
 import asyncio
 import copy
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final, TypeVar, cast
@@ -52,6 +52,8 @@ Response = TypeVar("Response")
 _NOTICE_AFTER_S: Final = 3.0
 #: Maximum number of cached connections to regions. In a gateway, clients choose the region names.
 _REGIONS_MAX: Final = 128
+#: Maximum number of concurrent calls of `call_each_once`.
+_CALLS_AT_ONCE_MAX: Final = 64
 #: This includes CANCELLED, because a server that shuts down cancels its calls.
 _LINK_FAILED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
@@ -191,11 +193,8 @@ class Connection(Router, RecoveryTracker):
                     continue
                 raise unreachable from unknown_outcome
             try:
-                start = method(link.stubs)
-                response: Response = await attempts.start(
-                    link, start, request, timeout=deadline.left_s
-                )
-                return response
+                call = attempts.start(link, method(link.stubs), request, timeout=deadline.left_s)
+                return cast("Response", await call)
             except grpc.RpcError as rpc_error:
                 error = await self.find_cause(rpc_error, link, deadline)
             finally:
@@ -248,6 +247,25 @@ class Connection(Router, RecoveryTracker):
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token
+
+    async def call_each_once(
+        self,
+        method: "Callable[[Stubs], grpc.aio.UnaryUnaryMultiCallable[Any, Response]]",
+        requests: Iterable[Any],
+        timeout_s: float,
+    ) -> list[Response | RemoteError]:
+        """Make concurrent calls without retries, and return the response or the error of each."""
+        link = await self.connect()
+        limit = asyncio.Semaphore(_CALLS_AT_ONCE_MAX)
+
+        async def ask(request: Any) -> Response | RemoteError:
+            async with limit:
+                try:
+                    return await method(link.stubs)(request, timeout=timeout_s)
+                except grpc.RpcError as error:
+                    return self.to_error(error, link)
+
+        return await asyncio.gather(*map(ask, requests))
 
     async def stream(
         self,

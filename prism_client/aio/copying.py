@@ -138,7 +138,6 @@ class Copier:
     methods raise PrismError if nothing could be copied, or if the copy could not continue.
 
     Args:
-        connection: The connection to the cluster.
         run: Runs an awaitable in the event loop of the connection, and returns its result. The
             methods block, so they must be called in another thread.
         on_progress: Called for each part of an archive, perhaps in another thread.

@@ -113,8 +113,6 @@ class PortForwarder:
     """Forwards connections to one sandbox.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
         on_error: Called with the port and the error when a connection fails.
     """
 
@@ -296,18 +294,7 @@ class PortForwarder:
 async def forward_port(
     connection: Connection, sandbox: pb.Sandbox, port: int, local_port: int, wait_s: float
 ) -> AsyncIterator[str]:
-    """Forward a local port to a port of a sandbox, until the end of the block.
-
-    Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
-        port: Port in the sandbox.
-        local_port: Port on the loopback address of this machine. 0 takes a free one.
-        wait_s: Time to wait until a program listens on the port.
-
-    Yields:
-        The local address, such as "127.0.0.1:41234".
-    """
+    """Forward a local port to a port of a sandbox, as `AsyncSandbox.forward` describes it."""
     check_port(port)
     if not 0 <= local_port <= 65535:
         text = f"local_port must be from 0 to 65535, not {local_port}"
@@ -336,16 +323,7 @@ async def forward_port(
 async def create_url(
     connection: Connection, sandbox: pb.Sandbox, port: int, ttl_s: float, public: bool | None
 ) -> str:
-    """Return the URL of a port at the gateway.
-
-    Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
-        port: The port.
-        ttl_s: How long the URL is valid, from a second to 30 days.
-        public: True makes the port public, so that the URL is valid as long as the sandbox exists.
-            False makes it private again. None changes nothing.
-    """
+    """Return the URL of a port at the gateway, as `AsyncSandbox.url` describes it."""
     gateway = connection.config.gateway
     # Validate the arguments before the port becomes public.
     public_url = make_url(gateway, sandbox, check_port(port))

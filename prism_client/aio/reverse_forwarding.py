@@ -47,8 +47,6 @@ class ReverseForwarder:
     """Listens on a port of a sandbox while its block runs, and follows the sandbox to other nodes.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
         port: The port on the sandbox's loopback address.
         target: The address to connect to, or a function that serves a connection.
         on_error: Gets a message when a connection fails.

@@ -24,11 +24,7 @@ from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import commands, sandboxes
 from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.commands import OnDisconnect
-from prism_client.aio.operations.images import (
-    commit_sandbox,
-    create_snapshot,
-    restore_sandbox,
-)
+from prism_client.aio.operations.images import commit_sandbox, create_snapshot, restore_sandbox
 from prism_client.aio.operations.lifecycle import (
     create_sandbox,
     delete_sandbox,
@@ -37,21 +33,11 @@ from prism_client.aio.operations.lifecycle import (
 )
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
-from prism_client.aio.results import (
-    Result,
-    Usage,
-)
+from prism_client.aio.results import Result, Usage
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
-from prism_client.aio.watching import (
-    report_refusals,
-    wait_for_start,
-)
-from prism_client.arguments import (
-    new_ttl,
-    to_bytes,
-    to_seconds,
-)
+from prism_client.aio.watching import report_refusals, wait_for_start
+from prism_client.arguments import new_ttl, to_bytes, to_seconds
 from prism_client.hints import HintsMixin
 from prism_client.options.apply import make_spec, name_option
 from prism_client.ports import to_target

@@ -448,10 +448,9 @@ async def get_latest(connection: Connection, sandbox: pb.Sandbox) -> pb.Sandbox:
     """Return the current state of a sandbox; the given state if the server is slow to respond."""
     try:
         request = pb.GetSandboxRequest(sandbox=sandbox.id)
-        latest: pb.Sandbox = await connection.call(
+        return await connection.call(
             lambda stubs: stubs.sandboxes.GetSandbox, request, _EXPLAIN_TIMEOUT_S
         )
-        return latest
     except (RemoteError, UnreachableError):
         return sandbox
 

@@ -152,9 +152,7 @@ class _Build:
     """A build in progress.
 
     Args:
-        connection: The connection to the cluster.
         context: The files of the build.
-        options: The options of the build.
         sandbox_options: The options of the sandboxes.
         stack: Deletes the sandboxes at the end.
     """

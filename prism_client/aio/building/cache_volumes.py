@@ -39,7 +39,6 @@ class CacheVolumes:
     """Lets the commands of a stage use volumes.
 
     Args:
-        connection: The connection to the cluster.
         replace: Continues the stage in a copy of its sandbox, with more options.
         say: Called with messages for the user.
     """

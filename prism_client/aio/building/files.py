@@ -43,8 +43,6 @@ class StageFiles:
     """Puts files into the sandbox of a stage.
 
     Args:
-        connection: The connection to the cluster.
-        sandbox: The sandbox.
         context: The files of the build.
         find_source: Finds the files for `--from`.
     """

@@ -7,6 +7,7 @@ from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import login_pb2
 
 from prism_client.aio.connection import Connection
+from prism_client.arguments import to_duration
 
 
 async def get_caller(connection: Connection) -> pb.Caller:
@@ -18,9 +19,7 @@ async def create_token(
     connection: Connection, name: str, role: str, ttl_s: float | None
 ) -> pb.CreateTokenResponse:
     """Create a token with a role such as "user". Without `ttl_s`, it never expires."""
-    request = pb.CreateTokenRequest(name=name, role=pb.Role.Value(f"ROLE_{role.upper()}"))
-    if ttl_s is not None:
-        request.ttl.FromMilliseconds(int(ttl_s * 1000))
+    request = pb.CreateTokenRequest(name=name, role=f"ROLE_{role.upper()}", ttl=to_duration(ttl_s))
     return await connection.call(lambda stubs: stubs.access.CreateToken, request)
 
 
@@ -35,9 +34,7 @@ async def rotate_token(
     connection: Connection, token: str, ttl_s: float | None
 ) -> pb.CreateTokenResponse:
     """Replace the secret of a token. Without `ttl_s`, it is valid as long as the old one was."""
-    request = pb.RotateTokenRequest(token=token)
-    if ttl_s is not None:
-        request.ttl.FromMilliseconds(int(ttl_s * 1000))
+    request = pb.RotateTokenRequest(token=token, ttl=to_duration(ttl_s))
     return await connection.call(lambda stubs: stubs.access.RotateToken, request)
 
 
@@ -64,8 +61,7 @@ async def _find_id(connection: Connection, reference: str) -> str:
 
 async def create_port_ticket(connection: Connection, sandbox: str, port: int, ttl_s: float) -> str:
     """Return a ticket with which a browser can use a port of a sandbox."""
-    request = pb.CreatePortTicketRequest(sandbox=sandbox, port=port)
-    request.ttl.FromNanoseconds(round(ttl_s * 1e9))
+    request = pb.CreatePortTicketRequest(sandbox=sandbox, port=port, ttl=to_duration(ttl_s))
     answer = await connection.call(lambda stubs: stubs.access.CreatePortTicket, request)
     return answer.ticket
 

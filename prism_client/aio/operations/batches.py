@@ -11,15 +11,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.lifecycle import CLEANUP_TIMEOUT_S
-from prism_client.aio.operations.timeouts import COPY_TIMEOUT_S
+from prism_client.aio.operations.timeouts import copy_timeout_s
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
-from prism_client.failures import (
-    Deadline,
-    error_of,
-    may_have_had_effect,
-)
+from prism_client.failures import Deadline, error_of, may_have_had_effect
 from prism_client.options.apply import name_option
 from prism_contract.backoff import Backoff
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -183,12 +179,8 @@ def create_sandboxes(
 ) -> Batch[pb.CreateSandboxRequest]:
     """Return a batch that creates sandboxes.
 
-    Args:
-        connection: The connection to the cluster.
-        requests: One for each sandbox.
-        all_or_nothing: Whether the sandboxes start only if the cluster has capacity for all of them
-            (gang scheduling).
-        spread: "node" places each sandbox on a different node.
+    With `all_or_nothing`, they start only if the cluster has capacity for all of them (gang
+    scheduling). A `spread` of "node" places each sandbox on a different node.
 
     Raises:
         InvalidArgumentError: There are too many requests for one gang.
@@ -260,7 +252,7 @@ def fork_sandbox(
     fork = with_request_id(fork)  # the batch can send it again
 
     async def send(_: Sequence[pb.CreateSandboxRequest]) -> Sequence[pb.ItemResult]:
-        timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
+        timeout_s = copy_timeout_s(connection)
         answer = await connection.call(lambda stubs: stubs.sandboxes.ForkSandbox, fork, timeout_s)
         return [pb.ItemResult(sandbox=each) for each in answer.sandboxes]
 
@@ -324,13 +316,8 @@ async def create_copies(
 ) -> list[pb.Sandbox]:
     """Create identical sandboxes, and wait until they accept commands. If one fails, delete all.
 
-    Args:
-        connection: The connection to the cluster.
-        request: The request for each sandbox. The names get numbers, starting at 1.
-        count: The number of sandboxes.
-        timeout_s: The wait fails if no sandbox has changed its state for this time.
-        all_or_nothing: As for `create_sandboxes`.
-        spread: As for `create_sandboxes`.
+    The names get numbers, starting at 1. The wait fails if no sandbox has changed its state for
+    `timeout_s`. The other options are as for `create_sandboxes`.
     """
     if count < 0:
         raise InvalidArgumentError("count must not be negative", field="count")

@@ -7,6 +7,7 @@ from prism.cluster.v1 import join_pb2
 from prism.region.v1 import region_pb2
 
 from prism_client.aio.connection import Connection
+from prism_client.arguments import to_duration
 
 
 async def get_cluster(connection: Connection, *, with_findings: bool = False) -> pb.Cluster:
@@ -17,9 +18,7 @@ async def get_cluster(connection: Connection, *, with_findings: bool = False) ->
 
 def read_backup(connection: Connection, keep_s: float | None) -> AsyncIterator[pb.BackupResponse]:
     """Yield a backup in parts. The object store keeps the data that it needs for `keep_s`."""
-    request = pb.BackupRequest()
-    if keep_s is not None:
-        request.keep.FromMilliseconds(int(keep_s * 1000))
+    request = pb.BackupRequest(keep=to_duration(keep_s))
     return connection.stream(lambda stubs: stubs.cluster.Backup, request)
 
 
@@ -55,9 +54,8 @@ async def create_join_token(
     connection: Connection, ttl_s: float | None, *, for_control_nodes: bool
 ) -> join_pb2.CreateJoinTokenResponse:
     """Create an invitation for nodes or for control nodes."""
-    request = join_pb2.CreateJoinTokenRequest(for_control_nodes=for_control_nodes)
-    if ttl_s is not None:
-        request.ttl.FromMilliseconds(int(ttl_s * 1000))
+    ttl = to_duration(ttl_s)
+    request = join_pb2.CreateJoinTokenRequest(for_control_nodes=for_control_nodes, ttl=ttl)
     return await connection.call(lambda stubs: stubs.joining.CreateJoinToken, request)
 
 

@@ -205,13 +205,13 @@ async def attach(sandbox: SandboxRef, exec_id: str, *, after: int = 0) -> AsyncE
 async def list_all(sandbox: SandboxRef, *, with_helpers: bool = False) -> pb.ListExecsResponse:
     """Return the commands that were started in the sandbox, also those that have ended."""
     request = pb.ListExecsRequest(sandbox=sandbox.id, with_helpers=with_helpers)
-    return await sandbox.call(lambda stubs: stubs.sandboxes.ListExecs, request)
+    return await sandbox.connection.call(lambda stubs: stubs.sandboxes.ListExecs, request)
 
 
 async def get(sandbox: SandboxRef, exec_id: str, timeout_s: float | None = None) -> pb.ExecInfo:
     """Return one command."""
     request = pb.GetExecRequest(sandbox=sandbox.id, exec_id=exec_id)
-    return await sandbox.call(lambda stubs: stubs.sandboxes.GetExec, request, timeout_s)
+    return await sandbox.connection.call(lambda stubs: stubs.sandboxes.GetExec, request, timeout_s)
 
 
 async def kill(
@@ -226,7 +226,7 @@ async def kill(
     request = pb.KillExecRequest(
         sandbox=sandbox.id, exec_id=exec_id, signal=signal, first_process_only=first_process_only
     )
-    await sandbox.call(lambda stubs: stubs.sandboxes.KillExec, request, timeout_s)
+    await sandbox.connection.call(lambda stubs: stubs.sandboxes.KillExec, request, timeout_s)
 
 
 async def attach_stream(

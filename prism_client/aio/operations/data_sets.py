@@ -73,7 +73,7 @@ async def import_data_set(
 
     while True:
         try:
-            prepared: pb.PrepareImportResponse = await connection.call(
+            prepared = await connection.call(
                 lambda stubs: stubs.images.PrepareImport,
                 pb.PrepareImportRequest(image=image, node=node, shared=shared),
             )

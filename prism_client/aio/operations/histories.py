@@ -31,14 +31,13 @@ async def list_histories(
         count += len(page.histories)
 
 
-async def list_steps(
+def list_steps(
     connection: Connection, request: pb.ListStepsRequest
 ) -> AsyncIterator[pb.ListStepsResponse]:
     """Yield the pages with the steps of a history."""
     # The node may first have to save a large step, or to fetch the history.
     timeout_s = copy_timeout_s(connection)
-    async for page in connection.pages(lambda stubs: stubs.histories.ListSteps, request, timeout_s):
-        yield page
+    return connection.pages(lambda stubs: stubs.histories.ListSteps, request, timeout_s)
 
 
 async def get_history(

@@ -194,12 +194,9 @@ async def commit_disk(connection: Connection, request: pb.CommitSandboxRequest) 
 
 
 async def export_image(connection: Connection, image: str, node: str = "") -> AsyncIterator[bytes]:
-    """Yield an image as an archive for `docker load`, in parts of up to 1 MiB.
+    """Yield an image as an archive for `docker load`, in parts of up to 1 MiB, without a retry.
 
-    Args:
-        connection: The connection to the cluster. There is no retry.
-        image: Reference or digest.
-        node: Id or name of the node to read from. If empty, the cluster chooses one.
+    If `node` is empty, the cluster chooses one.
 
     Raises:
         RemoteError: The image cannot be read, or the connection broke.
@@ -213,13 +210,9 @@ async def export_image(connection: Connection, image: str, node: str = "") -> As
 async def push_image(
     connection: Connection, image: str, target: str = "", node: str = ""
 ) -> pb.PushImageResponse:
-    """Send an image from a node to a registry.
+    """Send an image from a node to a registry, under `target` or else under its own reference.
 
-    Args:
-        connection: The connection to the cluster.
-        image: Reference or digest.
-        target: Reference in the registry. Default: `image`.
-        node: Id or name of the node. If empty, the cluster chooses one.
+    If `node` is empty, the cluster chooses one.
 
     Raises:
         RemoteError: The registry does not accept the image.
@@ -238,16 +231,7 @@ async def create_snapshot(
     ttl: float | str | None = None,
     labels: Mapping[str, str] | None = None,
 ) -> snapshot_pb2.Snapshot:
-    """Save the disk of a sandbox.
-
-    Args:
-        sandbox: The sandbox.
-        name: Name of the snapshot. If empty, the cluster chooses one.
-        request_id: The user's idempotency key, if there is one.
-        memory: Also checkpoint the running processes. None means: if that is possible.
-        ttl: Time after which the snapshot is deleted. If None, it does not expire.
-        labels: Labels of the snapshot.
-    """
+    """Save a sandbox, as `AsyncSandbox.snapshot` describes it. A user can give the `request_id`."""
     request = snapshot_pb2.CreateSnapshotRequest(
         sandbox=sandbox.id,
         name=check_text("name", name),

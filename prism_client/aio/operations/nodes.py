@@ -1,22 +1,18 @@
 """The nodes and node groups of a cluster. The argument `node` is a name or an id."""
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-import grpc
 from google.protobuf.duration_pb2 import Duration
 from prism.direct.v1 import direct_pb2
 from prism.node.v1 import node_group_pb2
 from prism.node.v1 import node_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.failures import Deadline
+from prism_contract.rpc.status import RemoteError
 
 #: A measurement takes an agent a few milliseconds. After this time, the node counts as unreachable.
 _MEASURE_TIMEOUT_S: Final = 5.0
-#: Limit of concurrent calls on the one connection.
-_IN_FLIGHT_MAX: Final = 64
 
 
 async def list_nodes(connection: Connection, timeout_s: float | None = None) -> list[pb.Node]:
@@ -46,18 +42,11 @@ async def measure_nodes(
     connection: Connection, nodes: Sequence[pb.Node]
 ) -> list[pb.GetResourcesResponse | str]:
     """Return the usage or an error message for each node. A lost node causes no retries."""
-    link = await connection.connect(Deadline(connection.timeout_s))
-    limit = asyncio.Semaphore(_IN_FLIGHT_MAX)
-
-    async def ask(node: pb.Node) -> pb.GetResourcesResponse | str:
-        request = pb.GetResourcesRequest(node=node.id)
-        async with limit:
-            try:
-                return await link.stubs.nodes.GetResources(request, timeout=_MEASURE_TIMEOUT_S)
-            except grpc.RpcError as error:
-                return connection.to_error(error, link).message
-
-    return await asyncio.gather(*map(ask, nodes))
+    requests = [pb.GetResourcesRequest(node=node.id) for node in nodes]
+    answers = await connection.call_each_once(
+        lambda stubs: stubs.nodes.GetResources, requests, _MEASURE_TIMEOUT_S
+    )
+    return [each.message if isinstance(each, RemoteError) else each for each in answers]
 
 
 async def cordon_node(connection: Connection, node: str) -> pb.Node:

@@ -46,16 +46,6 @@ class SandboxRef:
         """Count a recovery as reported only if its error leaves the block."""
         return self.connection.reporting_if_raised(self.id)
 
-    async def call(
-        self,
-        method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
-        request: Request,
-        timeout_s: float | None = None,
-    ) -> Response:
-        """Make a call in the sandbox's region."""
-        response: Response = await self.connection.call(method, request, timeout_s)
-        return response
-
     async def use(
         self,
         method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
@@ -64,6 +54,6 @@ class SandboxRef:
     ) -> Response:
         """Make a call that reads or changes the sandbox's files, and so depends on recoveries."""
         with self.checking_recoveries():
-            response = await self.call(method, request, timeout_s)
+            response = await self.connection.call(method, request, timeout_s)
         self.connection.note_durable_step(self.id, getattr(response, "durable_step", 0))
         return response

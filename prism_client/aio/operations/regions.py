@@ -88,9 +88,7 @@ async def ask_regions(
 ) -> tuple[list[tuple[Region, Item]], list[Region]]:
     """Ask each region once.
 
-    Args:
-        connection: The connection to the cluster.
-        ask: Called with the connection to a region, and the timeout for each call in seconds.
+    `ask` gets the connection to a region, and the timeout for each call in seconds.
 
     Returns:
         The regions that have answered, with their responses, and the other regions.
@@ -145,7 +143,6 @@ class RegionWatch(Generic[Item]):
     is reachable again. If the local cluster fails, the iteration raises its error.
 
     Args:
-        connection: The connection to the cluster.
         source: Takes the connection to a region, and the timeout for each call in seconds. Returns
             an asynchronous generator that does not end.
     """

@@ -1,25 +1,20 @@
 """Reads and changes the record of one sandbox: its settings and its state."""
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import PAUSED, READY, SAVED, wait_limit_s, wait_until
 from prism_client.arguments import to_duration
-from prism_client.failures import Deadline
 from prism_contract.rpc.status import RemoteError
 
 #: A node needs milliseconds to measure. After this time `measure` reports an error for the node.
 MEASURE_TIMEOUT_S: Final = 5.0
-#: Maximum number of concurrent calls of `measure`.
-_MEASURE_CALLS_MAX: Final = 64
 #: The server accepts at most 1,000 ids in one call.
 _MEASURE_IDS_MAX: Final = 1000
 
@@ -41,13 +36,15 @@ async def get(
         with_explanation=with_explanation,
         consistency=pb.CONSISTENCY_STALE if stale else pb.CONSISTENCY_UNSPECIFIED,
     )
-    return await sandbox.call(lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s)
+    return await sandbox.connection.call(
+        lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s
+    )
 
 
 async def update(sandbox: SandboxRef, changes: pb.UpdateSandboxRequest) -> pb.Sandbox:
     """Change the settings that are set in `changes`, and return the new record."""
     changes.sandbox = sandbox.id
-    return await sandbox.call(lambda stubs: stubs.sandboxes.UpdateSandbox, changes)
+    return await sandbox.connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, changes)
 
 
 async def list_connections(
@@ -55,7 +52,7 @@ async def list_connections(
 ) -> pb.ListConnectionsResponse:
     """Return the allowed and refused connections of a sandbox."""
     request = pb.ListConnectionsRequest(sandbox=sandbox.id, only_refused=only_refused)
-    return await sandbox.call(lambda stubs: stubs.sandboxes.ListConnections, request)
+    return await sandbox.connection.call(lambda stubs: stubs.sandboxes.ListConnections, request)
 
 
 async def delete(
@@ -63,7 +60,9 @@ async def delete(
 ) -> pb.Sandbox:
     """Delete a sandbox. With `wait`, return only after its node has removed it."""
     request = pb.DeleteSandboxRequest(sandbox=sandbox.id, force=force, wait=wait)
-    return await sandbox.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s)
+    return await sandbox.connection.call(
+        lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,21 +94,21 @@ class Transition:
 async def pause(sandbox: SandboxRef, *, to_disk: bool = False) -> Transition:
     """Begin to freeze all processes, or to checkpoint them to disk."""
     request = pb.PauseSandboxRequest(sandbox=sandbox.id, to_disk=to_disk)
-    record = await sandbox.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
+    record = await sandbox.connection.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
     return Transition(sandbox.connection, record, SAVED if to_disk else PAUSED)
 
 
 async def resume(sandbox: SandboxRef) -> Transition:
     """Begin to continue the processes of a paused sandbox."""
     request = pb.ResumeSandboxRequest(sandbox=sandbox.id)
-    record = await sandbox.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
+    record = await sandbox.connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
     return Transition(sandbox.connection, record, READY)
 
 
 async def stop(sandbox: SandboxRef, *, grace_period_s: float | None = None) -> Transition:
     """Begin to end all processes. The files stay."""
     request = pb.StopSandboxRequest(sandbox=sandbox.id, grace_period=to_duration(grace_period_s))
-    record = await sandbox.call(lambda stubs: stubs.sandboxes.StopSandbox, request)
+    record = await sandbox.connection.call(lambda stubs: stubs.sandboxes.StopSandbox, request)
     stopped = pb.SANDBOX_STATE_STOPPED
     return Transition(sandbox.connection, record, stopped, extra_time_s=grace_period_s or 0.0)
 
@@ -117,7 +116,7 @@ async def stop(sandbox: SandboxRef, *, grace_period_s: float | None = None) -> T
 async def start(sandbox: SandboxRef) -> Transition:
     """Begin to start a stopped sandbox again."""
     request = pb.StartSandboxRequest(sandbox=sandbox.id)
-    record = await sandbox.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
+    record = await sandbox.connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
     return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
 
 
@@ -142,21 +141,14 @@ async def measure(
     ]
     usages: dict[str, pb.SandboxUsage] = {}
     errors: dict[str, RemoteError] = {}
-    link = await connection.connect(Deadline(connection.timeout_s))
-    limit = asyncio.Semaphore(_MEASURE_CALLS_MAX)
-
-    async def ask(request: pb.MeasureSandboxesRequest) -> None:
-        async with limit:
-            try:
-                answer = await link.stubs.sandboxes.MeasureSandboxes(
-                    request, timeout=MEASURE_TIMEOUT_S
-                )
-            except grpc.RpcError as error:
-                errors[request.node] = connection.to_error(error, link)
-            else:
-                usages.update({usage.sandbox_id: usage for usage in answer.usages})
-
-    await asyncio.gather(*map(ask, requests))
+    answers = await connection.call_each_once(
+        lambda stubs: stubs.sandboxes.MeasureSandboxes, requests, MEASURE_TIMEOUT_S
+    )
+    for request, answer in zip(requests, answers, strict=True):
+        if isinstance(answer, RemoteError):
+            errors[request.node] = answer
+        else:
+            usages.update({usage.sandbox_id: usage for usage in answer.usages})
     return usages, errors
 
 

@@ -5,9 +5,9 @@ from typing import Final
 from prism_client.aio.connection import Connection
 
 #: Timeout for calls that copy a disk. Without reflinks, a node copies all data of the sandbox.
-COPY_TIMEOUT_S: Final = 600.0
+_COPY_TIMEOUT_S: Final = 600.0
 
 
 def copy_timeout_s(connection: Connection) -> float:
     """Return the timeout of a call for which a node may have to copy, fetch or scan a disk."""
-    return max(connection.timeout_s, COPY_TIMEOUT_S)
+    return max(connection.timeout_s, _COPY_TIMEOUT_S)

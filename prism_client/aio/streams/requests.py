@@ -53,8 +53,6 @@ class RequestStream:
     """A call whose requests are sent one by one, also by several tasks.
 
     Args:
-        connection: The connection to the cluster.
-        link: The link of the call.
         call: The call, which was started without requests.
     """
 
