@@ -95,9 +95,10 @@ async def test_an_update_checks_its_options_as_a_create_does(fake: FakePrism) ->
     assert not request.HasField("limits")
 
 
-async def test_a_session_of_none_is_no_session() -> None:
+async def test_a_session_of_none_is_no_session(fake: FakePrism) -> None:
     async with AsyncSandbox.create() as sandbox:
-        assert (await sandbox.exec(["true"], session=cast("Any", None))).exit_code == 0
+        await sandbox.exec(["true"], session=cast("Any", None))
+    assert fake.requests("Exec")[0].argv == ["true"]
 
 
 @pytest.mark.parametrize("exit_code", [0, 137])

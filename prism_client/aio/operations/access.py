@@ -19,7 +19,8 @@ async def create_token(
     connection: Connection, name: str, role: str, ttl_s: float | None
 ) -> pb.CreateTokenResponse:
     """Create a token with a role such as "user". Without `ttl_s`, it never expires."""
-    request = pb.CreateTokenRequest(name=name, role=f"ROLE_{role.upper()}", ttl=to_duration(ttl_s))
+    value = pb.Role.Value(f"ROLE_{role.upper()}")
+    request = pb.CreateTokenRequest(name=name, role=value, ttl=to_duration(ttl_s))
     return await connection.call(lambda stubs: stubs.access.CreateToken, request)
 
 
