@@ -24,11 +24,7 @@ from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations import commands, sandboxes
 from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.commands import OnDisconnect
-from prism_client.aio.operations.images import (
-    commit_sandbox,
-    create_snapshot,
-    restore_sandbox,
-)
+from prism_client.aio.operations.images import commit_sandbox, create_snapshot, restore_sandbox
 from prism_client.aio.operations.lifecycle import (
     create_sandbox,
     delete_sandbox,
@@ -37,28 +33,15 @@ from prism_client.aio.operations.lifecycle import (
 )
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
-from prism_client.aio.results import (
-    Result,
-    Usage,
-)
+from prism_client.aio.results import Result, Usage
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
-from prism_client.aio.watching import (
-    report_refusals,
-    wait_for_start,
-)
-from prism_client.arguments import (
-    check_list,
-    check_texts,
-    new_ttl,
-    to_bytes,
-    to_millicores,
-    to_seconds,
-)
+from prism_client.aio.watching import report_refusals, wait_for_start
+from prism_client.arguments import new_ttl, to_bytes, to_seconds
 from prism_client.hints import HintsMixin
-from prism_client.options.apply import name_option
+from prism_client.options.apply import make_spec, name_option
 from prism_client.ports import to_target
-from prism_client.spec_texts import parse_network, parse_rules
+from prism_client.spec_texts import parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
 
@@ -487,24 +470,25 @@ class AsyncSandbox(HintsMixin):
             NoCapacityError: The node lacks the resources. Nothing has changed.
             WrongStateError: The sandbox has no network and cannot get one; see `allow`.
         """
-        check_list("allow", allow)
-        check_list("allow_dns", allow_dns)
-        limits = pb.Limits(
-            cpu_millicores=to_millicores("cpu", cpu),
-            memory_bytes=to_bytes("memory", memory),
-            disk_bytes=to_bytes("disk", disk),
-            processes_max=processes or 0,
-            reserved_cpu_millicores=to_millicores("reserved_cpu", reserved_cpu),
-            reserved_memory_bytes=to_bytes("reserved_memory", reserved_memory),
+        spec = make_spec(
+            {
+                "labels": labels,
+                "cpu": cpu,
+                "memory": memory,
+                "disk": disk,
+                "processes": processes,
+                "reserved_cpu": reserved_cpu,
+                "reserved_memory": reserved_memory,
+                "allow": allow,
+                "allow_dns": allow_dns,
+            }
         )
-        request = pb.UpdateSandboxRequest(
-            labels=check_texts("labels", labels),
-            ttl=new_ttl(ttl),
-            limits=limits if limits.ByteSize() else None,
-            network=None
-            if allow is None and allow_dns is None
-            else parse_network(allow or (), allow_dns or ()),
-        )
+        request = pb.UpdateSandboxRequest(labels=spec.labels, ttl=new_ttl(ttl))
+        if spec.limits.ByteSize():
+            request.limits.CopyFrom(spec.limits)
+        if allow is not None or allow_dns is not None:
+            request.network.CopyFrom(spec.network)
+            request.network.mode = pb.NETWORK_MODE_EGRESS  # also without any rule
         await self._wait_for_start()
         try:
             await sandboxes.update(self._reference, request)
@@ -633,7 +617,7 @@ class AsyncSandbox(HintsMixin):
             WrongStateError: The sandbox is a virtual machine that is paused.
         """
         since = self._snapshot_name(since)
-        return await compare(self._reference, since, path)
+        return await compare(self._connection, since, path, sandbox=self._reference)
 
     async def submission(
         self,
