@@ -61,7 +61,7 @@ def chosen_by_sandbox() -> Iterator[None]:
 def _translate(error: OSError, path: str, field: str) -> PrismError:
     code = error.errno or 0
     shown = shorten(path)
-    if code == errno.ENOENT:
+    if code in (errno.ENOENT, errno.ESRCH):  # a link can lead to a process in /proc that just ends
         return NotFoundError(f"{shown}: no such file", field=field, reason="FILE_NOT_FOUND")
     if code == errno.EEXIST:
         return AlreadyExistsError(f"{shown} already exists", field=field, reason="FILE_EXISTS")

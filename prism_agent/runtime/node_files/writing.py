@@ -66,7 +66,7 @@ class PendingFile:
                 _overwrite(self._descriptor, file, self._size)
                 for name in _attributes_of(file):
                     if name.startswith("user."):
-                        system.removexattr(file, name)
+                        _remove_attribute(file, name)
                 set_attributes(file, attributes)
             elif not mode:
                 mode = MODE_NEW if old is None else stat.S_IMODE(old[1].st_mode)
@@ -120,7 +120,7 @@ def _copy(source: int, target: int, offset: int, end: int) -> None:
         copied = system.sendfile(target, source, offset, min(end - offset, _COPY_BYTES))
         if not copied:
             # Without O_TMPFILE, the new file has a name, and code in the sandbox can shorten it.
-            raise OSError(errno.EIO, "the new file was changed while it was written")
+            raise OSError(errno.EAGAIN, "the new file was changed while it was written")
         with contextlib.suppress(StoppedError):
             checkpoint()
         offset += copied
@@ -134,3 +134,11 @@ def _attributes_of(file: int | str) -> list[str]:
         if error.errno != errno.ENOTSUP:
             raise
         return []
+
+
+def _remove_attribute(file: int, name: str) -> None:
+    try:
+        system.removexattr(file, name)
+    except OSError as error:
+        if error.errno != errno.ENODATA:  # code in the sandbox has just removed it
+            raise

@@ -12,12 +12,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.turns import ProjectWork
-from prism_contract.errors import DiskFullError, WrongStateError
+from prism_contract.errors import DiskFullError, NotFoundError, WrongStateError
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.checkpoints import StoppedError
 from tests import needs
@@ -55,10 +56,42 @@ def test_a_shortened_new_file_does_not_keep_the_thread_busy(
         return send(*arguments)
 
     monkeypatch.setattr(os, "sendfile", shorten)
-    with pytest.raises(WrongStateError):
+    with pytest.raises(WrongStateError) as raised:
         pending.finish(0, None, {})
+    assert raised.value.origin == "sandbox"
     files.close()
     assert not new.exists()
+
+
+def test_a_write_succeeds_if_the_sandbox_removes_an_attribute_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = tmp_path / "old"
+    old.write_text("old")
+    (tmp_path / "link").hardlink_to(old)
+    os.setxattr(old, "user.a", b"1")
+    remove = os.removexattr
+
+    def remove_twice(*arguments: Any) -> None:
+        remove(*arguments)
+        remove(*arguments)
+
+    monkeypatch.setattr(os, "removexattr", remove_twice)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    with contextlib.closing(files):
+        pending = PendingFile(files, "/old")
+        pending.write(b"new")
+        pending.finish(0, None, {})
+    assert old.read_text() == "new"
+
+
+def test_a_path_through_a_process_that_has_ended_is_missing() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        directory = os.open(f"/proc/{process.pid}", os.O_PATH)
+    with pytest.raises(NotFoundError) as raised, translate_os_errors("/link"):
+        os.stat("cwd", dir_fd=directory)
+    os.close(directory)
+    assert raised.value.origin == "sandbox"
 
 
 def test_a_copy_into_an_old_file_does_not_begin_after_the_call_ended(tmp_path: Path) -> None:
