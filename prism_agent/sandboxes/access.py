@@ -250,9 +250,10 @@ class SandboxAccess:
         await self._state.fence.keep_isolated(sandbox_id)
         handle = self._find(sandbox_id, None)
         with (
-            self._listeners.admit_now(handle),
+            self._listeners.admit_now(handle) as scope,
             contextlib.closing(Listener(handle, port)) as listener,
         ):
+            listener.at_end.push(scope)  # the client may never read that its sandbox is gone
             await self.histories.before_opening(sandbox_id)
             self._find(sandbox_id, None)  # it may have been deleted during the wait
             if self.reconciler.sandboxes[sandbox_id].phase in (Phase.READY, Phase.STARTING):

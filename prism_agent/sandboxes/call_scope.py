@@ -105,8 +105,8 @@ class CallKind:
         request_bytes = cast("ServerCall", context).request_bytes
         turn = asyncio.get_running_loop().create_future()
         with contextlib.ExitStack() as waiting:
-            handle.connections.waiting.add(turn)
-            waiting.callback(handle.connections.waiting.discard, turn)
+            handle.connections.waiting[turn] = self.places.used.limit
+            waiting.callback(handle.connections.waiting.pop, turn)
             waiting.enter_context(handle.execs.activity.in_use())
             await self.places.wait(*owner, turn, timeout_s, request_bytes)
         with contextlib.ExitStack() as undo:

@@ -7,6 +7,7 @@ from typing import Protocol
 from prism_agent import limits
 from prism_agent.guest.files.base import Files
 from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.ports.open_limits import OpenLimit
 from prism_contract.errors import SandboxGoneError
 
 
@@ -39,8 +40,8 @@ class Connections:
         self.listeners: dict[int, Listening] = {}
         #: The places of the file calls, watches and forwards. Closing one frees it.
         self.places: set[ExitStack] = set()
-        #: The turns of the calls that wait for a place.
-        self.waiting: set[asyncio.Future[None]] = set()
+        #: The turns of the calls that wait for a place, each with its kind of place.
+        self.waiting: dict[asyncio.Future[None], OpenLimit] = {}
 
     async def listen_again(self) -> None:
         """Open the ports of the listeners, in a guest that has just begun to run."""

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from typing import Final
 
+from prism_agent.guest.ports.open_limits import FILE_CALLS
 from prism_agent.reconciler.model import Departure, Phase
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -49,7 +50,8 @@ def _is_busy(handle: SandboxHandle) -> bool:
     """Return whether a call runs that ends by itself, unlike a terminal or a server."""
     running = (each.record for each in handle.execs.last_running())
     connections = handle.connections
-    return bool(connections.file_calls or connections.waiting or handle.execs.owed_results) or any(
+    has_file_calls = connections.file_calls or FILE_CALLS in connections.waiting.values()
+    return bool(has_file_calls or handle.execs.owed_results) or any(
         not (it.helper or it.detached or it.terminal or it.restarts or it.exec_id == MAIN_ID)
         for it in running
     )

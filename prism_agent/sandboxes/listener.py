@@ -26,6 +26,8 @@ class Listener:
         self.handle = handle
         self._port = port
         self.is_closed = False
+        #: Closed with the listener.
+        self.at_end = contextlib.ExitStack()
         #: Has the listening socket in the current guest.
         self._listening: PortForward | None = None
         #: The forward of the latest `accept`. The end of the guest interrupts it.
@@ -66,6 +68,7 @@ class Listener:
             self.is_closed = True
             del self.handle.connections.listeners[self._port]
             self.suspend()
+            self.at_end.close()
             self._changed.set()
 
     async def accept(self) -> PortForward:

@@ -5,12 +5,13 @@ import contextlib
 import random
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from prism_agent.guest.ports.open_limits import OpenLimit
+from prism_agent.guest.ports.open_limits import CONNECTIONS, FILE_CALLS, OpenLimit
 from prism_agent.sandboxes import places
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.call_scope import CallKind, CallScope
 from prism_agent.sandboxes.connections import Connections
 from prism_agent.sandboxes.departure import _is_busy
@@ -166,11 +167,15 @@ async def test_the_queue_has_a_limit_of_memory(node: Node) -> None:
     assert not (await node.call("a", request_bytes=100 * MIB)).done()
 
 
-async def test_a_sandbox_with_a_waiting_call_is_neither_idle_nor_ready_to_move(node: Node) -> None:
-    node.hold("w", "x", "y", "z")
+@pytest.mark.parametrize("limit", [FILE_CALLS, CONNECTIONS])
+async def test_a_waiting_call_is_use_but_only_a_file_call_delays_a_move(
+    node: Node, limit: OpenLimit
+) -> None:
+    node.kind = CallKind(limit, is_use=True)
+    node.hold(*map(str, range(limit.node_max)))
     call = await node.call("a")
     assert node.handle("a").execs.activity.in_call
-    assert _is_busy(node.handle("a"))
+    assert _is_busy(node.handle("a")) == (limit is FILE_CALLS)
     await node.handle("a").connections.close("it was restored")
     with pytest.raises(SandboxGoneError, match="it was restored"):
         await call
@@ -213,6 +218,16 @@ async def test_the_end_of_a_sandbox_frees_the_place_of_a_client_that_does_not_re
     await connections.close()
     assert node.kind.places.used.total == 0
     forward.at_end.close()
+    assert node.kind.places.used.total == 0
+
+
+async def test_the_removal_of_a_sandbox_frees_the_place_of_its_listener(node: Node) -> None:
+    access = SandboxAccess(MagicMock(fence=AsyncMock()), Mock(), AsyncMock(), Mock(), Mock())
+    vars(access).update(_find=lambda *_: node.handle("a"), _listeners=node.kind)
+    async with access.listen("a", 80) as listener:
+        assert node.kind.places.used.total == 1
+        listener.close()
+        assert node.kind.places.used.total == 0
     assert node.kind.places.used.total == 0
 
 
