@@ -418,6 +418,18 @@ async def test_large_file_needs_constant_memory(agent: AgentProcess, sandbox: st
     assert peak - before < 48 << 20
 
 
+@one_runtime
+async def test_a_repeated_large_upload_gets_its_first_reply(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    first = sandbox_pb2.WriteFileRequest(sandbox=sandbox, path="/workspace/f", request_id="rq-1")
+    requests = [first, *[sandbox_pb2.WriteFileRequest(data=bytes(1 << 20))] * 8]
+    reply = await agent.stub.WriteFile(iter(requests))
+    await write(agent, sandbox, "/workspace/f", b"newer")
+    assert await agent.stub.WriteFile(iter(requests)) == reply
+    assert await read(agent, sandbox, "/workspace/f") == b"newer"
+
+
 async def hold_all_places(agent: AgentProcess, sandbox: str, narrow_stub: Any) -> list[Any]:
     """Return downloads that take all places of a sandbox, because nobody reads them."""
     await write(agent, sandbox, "/workspace/f", (bytes(1 << 20) for _ in range(30)))
@@ -431,8 +443,12 @@ async def hold_all_places(agent: AgentProcess, sandbox: str, narrow_stub: Any) -
 async def wait_in_vain(agent: AgentProcess, sandbox: str) -> None:
     """Make a call that finds no place within its timeout, so that earlier ones wait by now."""
     request = sandbox_pb2.MakeDirectoryRequest(sandbox=sandbox, path="/workspace/late")
-    error = await failure(agent.stub.MakeDirectory(request, timeout=1))
-    assert error.status_code in (FULL, grpc.StatusCode.DEADLINE_EXCEEDED)
+    # On a loaded machine, the deadline can pass before the agent has seen any of the calls.
+    for timeout_s in (1, 2, 4, 8, 16):
+        error = await failure(agent.stub.MakeDirectory(request, timeout=timeout_s))
+        if error.status_code is not grpc.StatusCode.DEADLINE_EXCEEDED:
+            break
+    assert error.status_code is FULL
 
 
 @one_runtime
