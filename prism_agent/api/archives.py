@@ -1,24 +1,21 @@
 """The service for archives of the files in the sandboxes of this node."""
 
 from collections.abc import AsyncIterator
-from typing import Any
 
-import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.files import FileService, send_failure
+from prism_agent.api.files import FileService, uploading
+from prism_agent.api.requests import Context
 from prism_agent.guest.files.base import Files
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_user
-
-_Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class ArchiveService(FileService):
     """Serves the calls that read and write whole directory trees."""
 
     async def ReadArchive(
-        self, request: sandbox_pb2.ReadArchiveRequest, context: _Context
+        self, request: sandbox_pb2.ReadArchiveRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Stream a file or a directory as an archive."""
         async with self._read(request.sandbox, context) as call:
@@ -26,25 +23,17 @@ class ArchiveService(FileService):
                 yield part
 
     async def WriteArchive(
-        self, request_iterator: AsyncIterator[sandbox_pb2.WriteArchiveRequest], context: _Context
+        self, request_iterator: AsyncIterator[sandbox_pb2.WriteArchiveRequest], context: Context
     ) -> sandbox_pb2.WriteArchiveResponse:
         """Write the files of an archive into a directory."""
-        first = await anext(request_iterator, None)
-        if first is None:
-            raise InvalidArgumentError(
-                "path: missing; the first message must have sandbox and path", field="path"
-            )
-        try:
+        async with uploading(request_iterator, context) as first:
             return await self._write_archive(first, request_iterator, context)
-        except PrismError as error:
-            await send_failure(error, request_iterator, context)
-            raise
 
     async def _write_archive(
         self,
         first: sandbox_pb2.WriteArchiveRequest,
         rest: AsyncIterator[sandbox_pb2.WriteArchiveRequest],
-        context: _Context,
+        context: Context,
     ) -> sandbox_pb2.WriteArchiveResponse:
         if first.as_edits and first.keep_owners:
             raise InvalidArgumentError("as_edits: leave out keep_owners", field="as_edits")

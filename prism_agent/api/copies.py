@@ -4,12 +4,12 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
+from prism_agent.api.requests import Context
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import SourceError
 from prism_agent.data.chunks.store import ID
@@ -28,8 +28,6 @@ from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
 from prism_contract.names import shorten
 from prism_contract.threads import start_in_thread
-
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: The fastest zstd level that compresses programs to a third of their size. It handles 400 MB/s.
 _ZSTD_LEVEL: Final = 1
@@ -73,7 +71,7 @@ class ImageTransferService(
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "chunk-sender")
 
     async def FindImage(
-        self, request: image_pb2.FindImageRequest, context: _Context
+        self, request: image_pb2.FindImageRequest, context: Context
     ) -> image_pb2.FindImageResponse:
         """Return the configuration of an image, and its layers."""
         if request.stored_folder:
@@ -95,14 +93,14 @@ class ImageTransferService(
         )
 
     async def ReportForgery(
-        self, request: image_pb2.ReportForgeryRequest, context: _Context
+        self, request: image_pb2.ReportForgeryRequest, context: Context
     ) -> image_pb2.ReportForgeryResponse:
         """Verify an image in the background, because another node has reported it as forged."""
         self._store.suspect(request.content_digest)
         return image_pb2.ReportForgeryResponse()
 
     async def ReadChunks(
-        self, request: image_pb2.ReadChunksRequest, context: _Context
+        self, request: image_pb2.ReadChunksRequest, context: Context
     ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
         """Send the index of a blob, or those of the requested chunks that this node has."""
         if len(request.chunks) > _CHUNKS_MAX:

@@ -2,15 +2,12 @@
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, TypeAlias
 
-import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc
 
+from prism_agent.api.requests import Context
 from prism_agent.network.downloads.manager import DownloadManager
-
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
 class DownloadService(
@@ -22,7 +19,7 @@ class DownloadService(
         self._downloads = downloads
 
     async def ReadAnswer(
-        self, request: pb.ReadAnswerRequest, context: _Context
+        self, request: pb.ReadAnswerRequest, context: Context
     ) -> AsyncIterator[pb.ReadAnswerResponse]:
         """Send a response to a node that has its ticket."""
         async with contextlib.aclosing(self._downloads.read_answer(request.ticket)) as parts:
@@ -30,7 +27,7 @@ class DownloadService(
                 yield pb.ReadAnswerResponse(data=data)
 
     async def ExtendRecording(
-        self, request: pb.ExtendRecordingRequest, context: _Context
+        self, request: pb.ExtendRecordingRequest, context: Context
     ) -> pb.ExtendRecordingResponse:
         """Store a new version of a recording."""
         return pb.ExtendRecordingResponse(image=await self._downloads.extend(request))

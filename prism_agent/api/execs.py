@@ -10,12 +10,12 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.gating import apply_policies
 from prism_agent.api.ports import BackgroundTask, PortService
+from prism_agent.api.requests import Context, read_start
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.execs import streams
@@ -29,7 +29,6 @@ from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneE
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
 from prism_daemon_base.grpc_server.call import ServerCall
 
-_Context = grpc.aio.ServicerContext[Any, Any]
 #: Maximum rows and columns of a terminal: the kernel stores each in 16 bits.
 _CELLS_MAX: Final = 65_535
 #: Characters of each command in a list: up to 4,352 execs of a sandbox must fit in a message.
@@ -158,10 +157,7 @@ class AgentService(PortService):
         self, request_iterator: AsyncIterator[sandbox_pb2.ExecRequest], context: ServerCall
     ) -> AsyncIterator[Any]:
         """Run a command, and stream its output until it ends or the client disconnects."""
-        first = await anext(request_iterator, None)
-        if first is None or first.WhichOneof("request") != "start":
-            raise InvalidArgumentError("the first request must be start", field="start")
-        start = first.start
+        start: sandbox_pb2.ExecStart = await read_start(request_iterator)
         validate_start(start)
         if start.wait_ready:
             await self._sandboxes.ready(start.sandbox)
@@ -190,7 +186,7 @@ class AgentService(PortService):
             async for response in responses:
                 yield response
 
-    async def _prepare(self, start: sandbox_pb2.ExecStart, context: _Context) -> ExecManager:
+    async def _prepare(self, start: sandbox_pb2.ExecStart, context: Context) -> ExecManager:
         """Return the execs of a sandbox, as soon as it can take a command."""
         if not start.helper:
             await self._sandboxes.wait_for_server(start.sandbox, start.request_id)
@@ -206,7 +202,7 @@ class AgentService(PortService):
         command: GatedCommand,
         start: sandbox_pb2.ExecStart,
         requests: AsyncIterator[sandbox_pb2.ExecRequest],
-        context: _Context,
+        context: Context,
     ) -> AsyncIterator[Any]:
         exec_ = await command.start(start, partial(self._prepare, start, context))
         await command.release_start(exec_, start)
@@ -224,13 +220,10 @@ class AgentService(PortService):
                 yield response
 
     async def AttachExec(
-        self, request_iterator: AsyncIterator[sandbox_pb2.AttachExecRequest], context: _Context
+        self, request_iterator: AsyncIterator[sandbox_pb2.AttachExecRequest], context: Context
     ) -> AsyncIterator[sandbox_pb2.ExecResponse]:
         """Stream the output of an exec, from any position on."""
-        first = await anext(request_iterator, None)
-        if first is None or first.WhichOneof("request") != "start":
-            raise InvalidArgumentError("the first request must be start", field="start")
-        start = first.start
+        start: sandbox_pb2.AttachStart = await read_start(request_iterator)
         if start.after_sequence < 0:
             raise InvalidArgumentError(
                 "start.after_sequence: must not be negative", field="start.after_sequence"
@@ -252,7 +245,7 @@ class AgentService(PortService):
             yield response
 
     async def ListExecs(
-        self, request: sandbox_pb2.ListExecsRequest, context: _Context
+        self, request: sandbox_pb2.ListExecsRequest, context: Context
     ) -> sandbox_pb2.ListExecsResponse:
         """Return the known execs of a sandbox, with shortened commands."""
         execs = self._sandboxes.execs(request.sandbox, running=False)
@@ -261,7 +254,7 @@ class AgentService(PortService):
         return sandbox_pb2.ListExecsResponse(execs=infos)
 
     async def WatchExecs(
-        self, request: sandbox_pb2.WatchExecsRequest, context: _Context
+        self, request: sandbox_pb2.WatchExecsRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.WatchExecsResponse]:
         """Stream the execs of a sandbox: first all, and then each one that starts or ends.
 
@@ -291,13 +284,13 @@ class AgentService(PortService):
             await changed.wait()
 
     async def GetExec(
-        self, request: sandbox_pb2.GetExecRequest, context: _Context
+        self, request: sandbox_pb2.GetExecRequest, context: Context
     ) -> sandbox_pb2.ExecInfo:
         """Return one exec."""
         return self._sandboxes.execs(request.sandbox, running=False).get(request.exec_id).info()
 
     async def KillExec(
-        self, request: sandbox_pb2.KillExecRequest, context: _Context
+        self, request: sandbox_pb2.KillExecRequest, context: Context
     ) -> empty_pb2.Empty:
         """Send a signal to all processes of an exec."""
 
@@ -310,7 +303,7 @@ class AgentService(PortService):
         return await self._once(request, send, "kill", request.exec_id, str(request.signal))
 
     async def ListConnections(
-        self, request: sandbox_pb2.ListConnectionsRequest, context: _Context
+        self, request: sandbox_pb2.ListConnectionsRequest, context: Context
     ) -> sandbox_pb2.ListConnectionsResponse:
         """Return the log of connections of a sandbox."""
         self._sandboxes.execs(request.sandbox, running=False)  # fails if it is not on this node
@@ -323,7 +316,7 @@ class AgentService(PortService):
         return next((sandboxes[it].wanted.project for it in sandbox_ids if it in sandboxes), "")
 
     async def MeasureSandboxes(
-        self, request: sandbox_pb2.MeasureSandboxesRequest, context: _Context
+        self, request: sandbox_pb2.MeasureSandboxesRequest, context: Context
     ) -> sandbox_pb2.MeasureSandboxesResponse:
         """Measure the usage of sandboxes. Sandboxes without processes on this node are omitted."""
         if len(request.sandbox_ids) > limits.PAGE_SIZE_MAX:
@@ -351,7 +344,7 @@ class AgentService(PortService):
         return sandbox_pb2.MeasureSandboxesResponse(usages=usages)
 
     async def StreamLogs(
-        self, request: sandbox_pb2.StreamLogsRequest, context: _Context
+        self, request: sandbox_pb2.StreamLogsRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
         """Stream the output of all execs of a sandbox, or of one."""
         execs = self._sandboxes.execs(request.sandbox, running=False)

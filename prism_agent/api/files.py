@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -12,6 +11,7 @@ import grpc.aio
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.api.requests import Context
 from prism_agent.gate.model import Exposure, key_of
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
@@ -26,7 +26,7 @@ from prism_contract.threads import join
 from prism_daemon_base import caller
 from prism_daemon_base.reply_cache import Reply, ReplyCache
 
-_Context = grpc.aio.ServicerContext[Any, Any]
+_Request = TypeVar("_Request")
 _Response = TypeVar(
     "_Response",
     bound=sandbox_pb2.FileInfo | sandbox_pb2.RemoveFileResponse | sandbox_pb2.WriteArchiveResponse,
@@ -47,7 +47,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         self._replies = ReplyCache()
 
     def _read(
-        self, sandbox_id: str, context: _Context, user: str = ""
+        self, sandbox_id: str, context: Context, user: str = ""
     ) -> AbstractAsyncContextManager[Files]:
         """Run a file call that changes nothing. The sandbox may be stopped."""
         return self._sandboxes.open_files(sandbox_id, context, user, accepts_stopped=True)
@@ -65,17 +65,15 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     async def _change(
         self,
         request: FileChange,
-        context: _Context,
+        context: Context,
         step: Sequence[str],
         work: Callable[[Files], Awaitable[_Response]],
     ) -> _Response:
         """Run a file call that writes. `step` describes it in the history of the sandbox."""
-        if request.request_id:
-            validate_request_id(request.request_id, "request_id")
         if (gate := self._sandboxes.histories.gate(request.sandbox)) is None:
             change = partial(self._record, request, context, step, work)
             return await self._once(request, change, *step)
-        key = key_of(request.request_id or generate_id("rq"), *step)
+        key = key_of(validate_request_id(request.request_id or generate_id("rq")), *step)
 
         async def admit() -> None:
             async with _or_pending(context):
@@ -92,7 +90,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     async def _record(
         self,
         request: FileChange,
-        context: _Context,
+        context: Context,
         step: Sequence[str],
         work: Callable[[Files], Awaitable[_Response]],
         key: int = 0,
@@ -127,7 +125,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 return response
 
     async def ReadFile(
-        self, request: sandbox_pb2.ReadFileRequest, context: _Context
+        self, request: sandbox_pb2.ReadFileRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.ReadFileResponse]:
         """Stream a regular file. Data that is appended after the file was opened is not sent."""
         split_path(request.path, "path")
@@ -138,27 +136,19 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 yield sandbox_pb2.ReadFileResponse(data=data)
 
     async def WriteFile(
-        self, request_iterator: AsyncIterator[sandbox_pb2.WriteFileRequest], context: _Context
+        self, request_iterator: AsyncIterator[sandbox_pb2.WriteFileRequest], context: Context
     ) -> sandbox_pb2.FileInfo:
         """Write a file. It replaces an existing one only when all data has arrived."""
-        first = await anext(request_iterator, None)
-        if first is None:
-            raise InvalidArgumentError(
-                "path: missing; the first message must have sandbox and path", field="path"
-            )
-        try:
+        async with uploading(request_iterator, context) as first:
             split_path(first.path, "path")
             _check_mode(first.mode)
             check_attributes(first.attributes)
             modified_ns = _modified_ns(first)
-            write = functools.partial(_write_file, first, request_iterator, modified_ns)
+            write = partial(_write_file, first, request_iterator, modified_ns)
             return await self._change(first, context, ("write", first.path), write)
-        except PrismError as error:
-            await send_failure(error, request_iterator, context)
-            raise
 
     async def ListFiles(
-        self, request: sandbox_pb2.ListFilesRequest, context: _Context
+        self, request: sandbox_pb2.ListFilesRequest, context: Context
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
         async with self._read(request.sandbox, context, request.user) as call:
@@ -166,14 +156,14 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         return sandbox_pb2.ListFilesResponse(files=files)
 
     async def StatFile(
-        self, request: sandbox_pb2.StatFileRequest, context: _Context
+        self, request: sandbox_pb2.StatFileRequest, context: Context
     ) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and times of a path."""
         async with self._read(request.sandbox, context, request.user) as call:
             return await call.describe(request.path, request.with_attributes)
 
     async def MakeDirectory(
-        self, request: sandbox_pb2.MakeDirectoryRequest, context: _Context
+        self, request: sandbox_pb2.MakeDirectoryRequest, context: Context
     ) -> sandbox_pb2.FileInfo:
         """Create a directory."""
         _check_mode(request.mode)
@@ -185,7 +175,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         )
 
     async def MakeLink(
-        self, request: sandbox_pb2.MakeLinkRequest, context: _Context
+        self, request: sandbox_pb2.MakeLinkRequest, context: Context
     ) -> sandbox_pb2.FileInfo:
         """Create a symbolic link."""
         size = len(request.target.encode())
@@ -199,7 +189,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         )
 
     async def MoveFile(
-        self, request: sandbox_pb2.MoveFileRequest, context: _Context
+        self, request: sandbox_pb2.MoveFileRequest, context: Context
     ) -> sandbox_pb2.FileInfo:
         """Rename or move a path."""
         step = "move", request.source_path, request.target_path
@@ -208,7 +198,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         )
 
     async def RemoveFile(
-        self, request: sandbox_pb2.RemoveFileRequest, context: _Context
+        self, request: sandbox_pb2.RemoveFileRequest, context: Context
     ) -> sandbox_pb2.RemoveFileResponse:
         """Remove a file, or a directory with everything in it if `recursive` is set."""
 
@@ -219,18 +209,18 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         return await self._change(request, context, ("remove", request.path), remove)
 
     async def WatchFiles(
-        self, request: sandbox_pb2.WatchFilesRequest, context: _Context
+        self, request: sandbox_pb2.WatchFilesRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.WatchFilesResponse]:
         """Stream the changes in a directory."""
         split_path(request.path, "path")
         async with self._sandboxes.open_file_watch(request.sandbox) as call:
             project = self._sandboxes.reconciler.sandboxes[request.sandbox].wanted.project
-            count = functools.partial(self._sandboxes.watched.add, project, request.sandbox)
+            count = partial(self._sandboxes.watched.add, project, request.sandbox)
             async for changes in call.watch(request.path, request.recursive, count):
                 yield changes
 
 
-def _or_pending(context: _Context) -> AbstractAsyncContextManager[None]:
+def _or_pending(context: Context) -> AbstractAsyncContextManager[None]:
     """End a wait for steps before the deadline of a call, so that its client repeats the call."""
     left_s = context.time_remaining()
     return contextlib.nullcontext() if left_s is None else or_pending(left_s / 2)
@@ -278,8 +268,22 @@ def _modified_ns(request: sandbox_pb2.WriteFileRequest) -> int | None:
     return modify_time.seconds * 10**9 + modify_time.nanos
 
 
-async def send_failure(
-    error: PrismError, requests: AsyncIterator[object], context: _Context
+@contextlib.asynccontextmanager
+async def uploading(requests: AsyncIterator[_Request], context: Context) -> AsyncIterator[_Request]:
+    """Yield the first request of an upload. Send an error of the block to its client at once."""
+    if (first := await anext(requests, None)) is None:
+        raise InvalidArgumentError(
+            "path: missing; the first message must have sandbox and path", field="path"
+        )
+    try:
+        yield first
+    except PrismError as error:
+        await _send_failure(error, requests, context)
+        raise
+
+
+async def _send_failure(
+    error: PrismError, requests: AsyncIterator[object], context: Context
 ) -> None:
     """Send an error to a client that is still sending, and discard its data until it stops."""
     if caller.is_direct():

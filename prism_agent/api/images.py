@@ -6,13 +6,13 @@ import posixpath
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import IO, Any, Final, Protocol
+from typing import IO, Final, Protocol
 
-import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
 from prism_agent.api.pages import cut_page
+from prism_agent.api.requests import Context
 from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.images import data_sets, imports, sending
 from prism_agent.data.images.errors import RegistryError
@@ -33,8 +33,6 @@ from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.objects import is_object
-
-_Context = grpc.aio.ServicerContext[Any, Any]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -80,7 +78,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         self._objects = objects
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
-        self, request: image_pb2.PullImageRequest, context: _Context
+        self, request: image_pb2.PullImageRequest, context: Context
     ) -> None:
         """Pull an image, and stream the progress."""
         self._check_node(request.node)
@@ -153,7 +151,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         )
 
     async def ListImages(
-        self, request: image_pb2.ListImagesRequest, context: _Context
+        self, request: image_pb2.ListImagesRequest, context: Context
     ) -> image_pb2.ListImagesResponse:
         """Return a page of the images of this node, the most recently used first."""
         self._check_node(request.node)
@@ -164,7 +162,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return image_pb2.ListImagesResponse(images=images, next_page_token=token)
 
     async def GetImage(
-        self, request: image_pb2.GetImageRequest, context: _Context
+        self, request: image_pb2.GetImageRequest, context: Context
     ) -> image_pb2.Image:
         """Return one image."""
         self._check_node(request.node)
@@ -174,7 +172,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return image
 
     async def DeleteImage(
-        self, request: image_pb2.DeleteImageRequest, context: _Context
+        self, request: image_pb2.DeleteImageRequest, context: Context
     ) -> image_pb2.DeleteImageResponse:
         """Remove an object or a tag."""
         self._check_node(request.node)
@@ -182,7 +180,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return image_pb2.DeleteImageResponse(node_names=[self._node_name])
 
     async def PrepareImport(
-        self, request: image_pb2.PrepareImportRequest, context: _Context
+        self, request: image_pb2.PrepareImportRequest, context: Context
     ) -> image_pb2.PrepareImportResponse:
         """Return the archives from which the import of a data set can copy."""
         self._check_node(request.node)
@@ -190,7 +188,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return image_pb2.PrepareImportResponse(node=self._node_id, bases=bases)
 
     async def ImportImage(
-        self, request_iterator: AsyncIterator[image_pb2.ImportImageRequest], context: _Context
+        self, request_iterator: AsyncIterator[image_pb2.ImportImageRequest], context: Context
     ) -> image_pb2.ImportImageResponse:
         """Store the images of an archive."""
         first = await anext(request_iterator, None)
@@ -233,7 +231,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return image_pb2.ImportImageResponse(images=images)
 
     async def CommitSandbox(
-        self, request: image_pb2.CommitSandboxRequest, context: _Context
+        self, request: image_pb2.CommitSandboxRequest, context: Context
     ) -> image_pb2.Image:
         """Make an image of the disk of a sandbox."""
         _check_commit(request)
@@ -249,7 +247,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         return self._to_proto(stored)
 
     async def ExportImage(
-        self, request: image_pb2.ExportImageRequest, context: _Context
+        self, request: image_pb2.ExportImageRequest, context: Context
     ) -> AsyncIterator[image_pb2.ExportImageResponse]:
         """Stream an image as an archive."""
         self._check_node(request.node)
@@ -260,7 +258,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 yield image_pb2.ExportImageResponse(data=data)
 
     async def PushImage(
-        self, request: image_pb2.PushImageRequest, context: _Context
+        self, request: image_pb2.PushImageRequest, context: Context
     ) -> image_pb2.PushImageResponse:
         """Send an image to a registry."""
         self._check_node(request.node)

@@ -4,19 +4,18 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
-import grpc.aio
 from prism.node.v1 import node_pb2, node_pb2_grpc
 from prism.volume.v1 import volume_pb2, volume_pb2_grpc
 
 from prism_agent.api.health import Health
+from prism_agent.api.requests import Context
 from prism_agent.api.resources import Resources
 from prism_agent.data.disks.volumes import Volumes
 from prism_contract.errors import NotServedError, WrongStateError
 from prism_contract.threads import start_in_thread
 
-_Context = grpc.aio.ServicerContext[Any, Any]
 #: Time for the response of CrashNode to leave before the node falls silent.
 _CRASH_DELAY_S: Final = 0.2
 #: Calls that were sent during a crash arrive just after it, and must not cause another one.
@@ -36,19 +35,19 @@ class NodeService(node_pb2_grpc.NodeServiceServicer):
         self._next_crash_s = -math.inf
 
     async def GetResources(
-        self, request: node_pb2.GetResourcesRequest, context: _Context
+        self, request: node_pb2.GetResourcesRequest, context: Context
     ) -> node_pb2.GetResourcesResponse:
         """Return the node's resources, measured now."""
         return self._resources.measure()
 
     async def GetHealth(
-        self, request: node_pb2.GetHealthRequest, context: _Context
+        self, request: node_pb2.GetHealthRequest, context: Context
     ) -> node_pb2.GetHealthResponse:
         """Return the result of all health checks, run now."""
         return self._health.measure()
 
     async def CrashNode(
-        self, request: node_pb2.CrashNodeRequest, context: _Context
+        self, request: node_pb2.CrashNodeRequest, context: Context
     ) -> node_pb2.CrashNodeResponse:
         """Crash right after the response."""
         if time.monotonic() < self._next_crash_s:
@@ -62,7 +61,7 @@ class NodeService(node_pb2_grpc.NodeServiceServicer):
         asyncio.get_running_loop().call_later(_CRASH_DELAY_S, crash)
         return node_pb2.CrashNodeResponse(silence=request.downtime)
 
-    async def _refuse(self, request: object, context: _Context) -> NoReturn:
+    async def _refuse(self, request: object, context: Context) -> NoReturn:
         raise NotServedError("this call on a node's port (send it to a control node, port 8008)")
 
     ListNodes = GetNode = CordonNode = UncordonNode = DeleteNode = DrainNode = _refuse
@@ -78,7 +77,7 @@ class VolumeService(volume_pb2_grpc.VolumeServiceServicer):
     async def ListVolumes(
         self,
         request: volume_pb2.ListVolumesRequest,
-        context: "grpc.aio.ServicerContext[Any, Any]",
+        context: Context,
     ) -> volume_pb2.ListVolumesResponse:
         """Return the ids and the used space of all volumes on this node, in one page."""
         # A file server can block the thread for ever. It only reads, so it is safe to abandon.

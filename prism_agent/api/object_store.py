@@ -5,12 +5,12 @@ import logging
 import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 import msgspec
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
+from prism_agent.api.requests import Context
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
@@ -24,7 +24,6 @@ from prism_contract.threads import run_in_thread, start_in_thread
 
 logger = logging.getLogger(__name__)
 
-_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Folders that are written or removed at the same time.
 _THREADS_MAX: Final = pool_size(4)
 
@@ -45,7 +44,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "object-store")
 
     async def WriteFolder(
-        self, request: agent_pb2.WriteFolderRequest, context: _Context
+        self, request: agent_pb2.WriteFolderRequest, context: Context
     ) -> agent_pb2.WriteFolderResponse:
         """Write an object to a folder. The image of a snapshot is written as a separate object."""
         bucket = self._require_bucket(request.store, (request.folder, *request.bases))
@@ -114,7 +113,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         return await run_in_thread(write, pool=self._threads, stop=stop.set)
 
     async def RemoveFolder(
-        self, request: agent_pb2.RemoveFolderRequest, context: _Context
+        self, request: agent_pb2.RemoveFolderRequest, context: Context
     ) -> agent_pb2.RemoveFolderResponse:
         """Remove a folder that the leader has found to be unused."""
         bucket = self._require_bucket(request.store, (request.folder,))

@@ -6,17 +6,16 @@ import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, Final
 
-import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.archives import ArchiveService
+from prism_agent.api.requests import Context, read_start
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError, WrongStateError
 from prism_daemon_base import loop_turns
 
-_Context = grpc.aio.ServicerContext[Any, Any]
 #: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX: Final = 65_535
 #: How long an accepted connection waits for its client.
@@ -34,7 +33,7 @@ class PortService(ArchiveService):
         self._accepted: dict[tuple[str, str], tuple[PortForward, asyncio.TimerHandle]] = {}
 
     async def ReverseForward(
-        self, request: sandbox_pb2.ReverseForwardRequest, context: _Context
+        self, request: sandbox_pb2.ReverseForwardRequest, context: Context
     ) -> AsyncIterator[sandbox_pb2.ReverseForwardResponse]:
         """Listen on a port of a sandbox, and announce its connections."""
         _check_port(request.port, "port")
@@ -66,7 +65,7 @@ class PortService(ArchiveService):
         return forward
 
     async def _find_forward(
-        self, start: sandbox_pb2.ForwardPortStart, context: _Context
+        self, start: sandbox_pb2.ForwardPortStart, context: Context
     ) -> PortForward:
         if not start.connection:
             _check_port(start.port, "start.port")
@@ -78,13 +77,10 @@ class PortService(ArchiveService):
         return self._take((start.sandbox, start.connection))
 
     async def ForwardPort(
-        self, request_iterator: AsyncIterator[sandbox_pb2.ForwardPortRequest], context: _Context
+        self, request_iterator: AsyncIterator[sandbox_pb2.ForwardPortRequest], context: Context
     ) -> AsyncIterator[sandbox_pb2.ForwardPortResponse]:
         """Connect to a port of a sandbox, and copy bytes both ways until both sides have ended."""
-        first = await anext(request_iterator, None)
-        if first is None or first.WhichOneof("request") != "start":
-            raise InvalidArgumentError("the first request must be start", field="start")
-        start = first.start
+        start: sandbox_pb2.ForwardPortStart = await read_start(request_iterator)
         async with await self._find_forward(start, context) as forward:
             if not start.connection:
                 with _translate_errors():

@@ -3,9 +3,8 @@
 import os
 from collections.abc import Collection
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from prism.agent.v1 import agent_pb2_grpc, downloads_pb2_grpc, steps_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_pb2_grpc
@@ -21,6 +20,7 @@ from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.peers import PeerCheck
+from prism_agent.api.requests import Context
 from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.steps import SegmentService, StepService
@@ -36,7 +36,6 @@ from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.local_user import user_of_call, user_of_listener
 from prism_daemon_base.grpc_server.server import RpcServer
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Public calls: every caller may make them, including other users of this machine.
 _PUBLIC: Final = ("/grpc.health.v1.", "/grpc.reflection.")
 #: The calls that an operator may make with a grant for this node. They change nothing.

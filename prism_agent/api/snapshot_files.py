@@ -7,15 +7,15 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
-import grpc.aio
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2 as pb
 from prism.snapshot.v1 import files_pb2_grpc
 
 from prism_agent import limits
+from prism_agent.api.requests import Context
 from prism_agent.api.views import Files, FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import rechunk, write_archive
@@ -33,7 +33,6 @@ from prism_daemon_base import caller
 
 logger = logging.getLogger(__name__)
 
-_Context = grpc.aio.ServicerContext[Any, Any]
 #: Target size of one message with changes.
 _MESSAGE_BYTES: Final = 128 * KIB
 #: An estimate of what a change takes in a message besides its path.
@@ -73,7 +72,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         self._views = views
 
     async def ListChanges(  # type: ignore[override]  # uses context.write and yields nothing
-        self, request: pb.ListChangesRequest, context: _Context
+        self, request: pb.ListChangesRequest, context: Context
     ) -> None:
         """Stream the paths that differ."""
         await self._compare(
@@ -84,7 +83,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             await context.write(pb.ListChangesResponse(last_step=last_step))
 
     async def ReadChanges(  # type: ignore[override]  # uses context.write and yields nothing
-        self, request: pb.ReadChangesRequest, context: _Context
+        self, request: pb.ReadChangesRequest, context: Context
     ) -> None:
         """Stream a patch or an archive."""
         if request.format != pb.CHANGES_FORMAT_TAR and request.format not in _BINARIES:
@@ -94,7 +93,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     async def _compare(
         self,
         request: pb.ListChangesRequest | pb.ReadChangesRequest,
-        context: _Context,
+        context: Context,
         read: Callable[..., Iterator[Message]],
         *arguments: object,
     ) -> None:
@@ -118,7 +117,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             await reader.send(context.write, (old, new), read, _absolute(new, path), *arguments)
 
     async def ReadSnapshotFile(  # type: ignore[override]  # uses context.write and yields nothing
-        self, request: pb.ReadSnapshotFileRequest, context: _Context
+        self, request: pb.ReadSnapshotFileRequest, context: Context
     ) -> None:
         """Stream a regular file."""
         if request.offset < 0:
@@ -127,7 +126,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             await reader.send(context.write, (state,), _read_file, path, request)
 
     async def ReadSnapshotArchive(  # type: ignore[override]  # uses context.write, yields nothing
-        self, request: pb.ReadSnapshotArchiveRequest, context: _Context
+        self, request: pb.ReadSnapshotArchiveRequest, context: Context
     ) -> None:
         """Stream a file or a directory as an archive."""
         name = request.name
@@ -137,14 +136,14 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             await reader.send(context.write, (state,), _read_archive, path, request)
 
     async def ListSnapshotFiles(
-        self, request: pb.ListSnapshotFilesRequest, context: _Context
+        self, request: pb.ListSnapshotFilesRequest, context: Context
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
         async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):
             return await reader.run(state, _list_files, path, request.path)
 
     async def StatSnapshotFile(
-        self, request: pb.StatSnapshotFileRequest, context: _Context
+        self, request: pb.StatSnapshotFileRequest, context: Context
     ) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and time of a path."""
         async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):

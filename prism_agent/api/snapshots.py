@@ -3,12 +3,11 @@
 import contextlib
 import time
 from collections.abc import AsyncIterator
-from typing import Any
 
-import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_agent.api.pages import cut_page
+from prism_agent.api.requests import Context
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import (
@@ -26,8 +25,6 @@ from prism_agent.storage.record import Record
 from prism_contract.errors import WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import HOST_IMAGE, generate_id, shorten
-
-_Context = grpc.aio.ServicerContext[Any, Any]
 
 
 @contextlib.asynccontextmanager
@@ -106,7 +103,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         self._node_id, self._node_name = node
 
     async def CreateSnapshot(
-        self, request: snapshot_pb2.CreateSnapshotRequest, context: _Context
+        self, request: snapshot_pb2.CreateSnapshotRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Save the files of a sandbox."""
         programs = await self._sandboxes.find_programs(request.sandbox)
@@ -126,7 +123,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
             return proto
 
     async def ListSnapshots(
-        self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context
+        self, request: snapshot_pb2.ListSnapshotsRequest, context: Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
         """Return a page of the snapshots of this node, the newest first."""
         page, token = cut_page(self._store.all(), request.page_token)
@@ -136,13 +133,13 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots, next_page_token=token)
 
     async def GetSnapshot(
-        self, request: snapshot_pb2.GetSnapshotRequest, context: _Context
+        self, request: snapshot_pb2.GetSnapshotRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Return one snapshot."""
         return self._to_proto(self._find(request.name))
 
     async def DeleteSnapshot(
-        self, request: snapshot_pb2.DeleteSnapshotRequest, context: _Context
+        self, request: snapshot_pb2.DeleteSnapshotRequest, context: Context
     ) -> snapshot_pb2.DeleteSnapshotResponse:
         """Remove a snapshot from this node."""
         await self._store.delete(self._find(request.name))

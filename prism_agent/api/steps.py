@@ -7,14 +7,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import starmap
-from typing import Any, Final
+from typing import Final, TypeVar
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
+from prism_agent.api.requests import Context
 from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.logs import drafts, segment, summaries
@@ -37,7 +37,7 @@ from prism_contract.threads import start_in_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import is_object
 
-_Context = grpc.aio.ServicerContext[Any, Any]
+_Result = TypeVar("_Result")
 #: How long SummarizeLog waits for copies. The caller then looks at the state, and asks again.
 _COPIES_WAIT_S: Final = 2.0
 #: After this time, SaveStep asks its caller to retry. So a long download does not hit a deadline.
@@ -74,7 +74,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         self._latest_orders = (0, 0)
 
     async def UpdateLogs(
-        self, request: steps_pb2.UpdateLogsRequest, context: _Context
+        self, request: steps_pb2.UpdateLogsRequest, context: Context
     ) -> steps_pb2.UpdateLogsResponse:
         """Carry out the orders of the leader."""
         if request.term < self._term():
@@ -96,7 +96,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         )
 
     async def CheckRecovery(
-        self, request: steps_pb2.CheckRecoveryRequest, context: _Context
+        self, request: steps_pb2.CheckRecoveryRequest, context: Context
     ) -> empty_pb2.Empty:
         """Pass the gate of a sandbox, for a call that does not reach this node itself."""
         if (gate := self._histories.gate(request.sandbox_id)) is not None:
@@ -108,7 +108,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         return empty_pb2.Empty()
 
     async def SummarizeLog(
-        self, request: steps_pb2.SummarizeLogRequest, context: _Context
+        self, request: steps_pb2.SummarizeLogRequest, context: Context
     ) -> steps_pb2.SummarizeLogResponse:
         """Measure a log, and count the steps of some streams."""
         waited = request.streams if request.waits else ()
@@ -119,7 +119,6 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         sent_segments = self._logs.sent_segments(request.log.id)
 
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
-            log.refresh(request.log.version, request.log.size_bytes_min)
             unsent = None
             if isinstance(log, LogWriter) and not request.log.version:
                 unsent = log.first_unsent((it.id for it in request.streams), sent_segments)
@@ -129,10 +128,19 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 summary.gap = gaps.get(stream.id) or ""
             return response
 
+        return await self._read(request.log, summarize)
+
+    async def _read(self, wanted: steps_pb2.Log, read: Callable[[LogReader], _Result]) -> _Result:
+        """Refresh a log and read it, in a thread and in the turn of its owner."""
+
+        def run() -> _Result:
+            log.refresh(wanted.version, wanted.size_bytes_min)
+            return read(log)
+
         with _explained():
-            log = self._logs.open(request.log)
-            async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await run_stoppable(partial(in_thread, log), partial(summarize, log))
+            log = self._logs.open(wanted)
+            async with self._turns[type(log.replica)].turn(wanted.owner):
+                return await run_stoppable(partial(in_thread, log), run)
 
     async def _wait_for_copies(self, request: steps_pb2.SummarizeLogRequest) -> None:
         with _explained():
@@ -148,40 +156,32 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             raise StepPendingError("its latest steps have no second copy yet") from None
 
     async def ReadSteps(
-        self, request: steps_pb2.ReadStepsRequest, context: _Context
+        self, request: steps_pb2.ReadStepsRequest, context: Context
     ) -> history_pb2.ListStepsResponse:
         """Return a page of the steps of a stream."""
         page = request.page
         warning = await self._histories.wait_until_stored(request.stream.id)
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
-            log.refresh(request.log.version, request.log.size_bytes_min)
             response = JobRunner(request.log.owner).call(read_page, log, request.stream, page)
             response.warning = "; ".join(filter(None, (warning, response.warning)))
             response.is_limited &= not warning
             return response
 
-        with _explained():
-            log = self._logs.open(request.log)
-            async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await run_stoppable(partial(in_thread, log), partial(read, log))
+        return await self._read(request.log, read)
 
     async def ReadResult(
-        self, request: steps_pb2.ReadResultRequest, context: _Context
+        self, request: steps_pb2.ReadResultRequest, context: Context
     ) -> steps_pb2.ReadResultResponse:
         """Return the responses to the call of a step."""
 
         def read(log: LogReader) -> steps_pb2.ReadResultResponse:
-            log.refresh(request.log.version, request.log.size_bytes_min)
             return JobRunner(request.log.owner).call(read_result, log, request)
 
-        with _explained():
-            log = self._logs.open(request.log)
-            async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await run_stoppable(partial(in_thread, log), partial(read, log))
+        return await self._read(request.log, read)
 
     async def WriteDraft(
-        self, request: steps_pb2.WriteDraftRequest, context: _Context
+        self, request: steps_pb2.WriteDraftRequest, context: Context
     ) -> empty_pb2.Empty:
         """Write a part of the archive, or a compacted copy of a log."""
 
@@ -198,7 +198,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         return empty_pb2.Empty()
 
     async def ReadPart(
-        self, request: steps_pb2.ReadPartRequest, context: _Context
+        self, request: steps_pb2.ReadPartRequest, context: Context
     ) -> steps_pb2.ReadPartResponse:
         """Return a part of the archive."""
         with _explained():
@@ -207,7 +207,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             return steps_pb2.ReadPartResponse(part=await in_thread(log, drafts.read_part, log))
 
     async def ShareStep(
-        self, request: steps_pb2.ShareStepRequest, context: _Context
+        self, request: steps_pb2.ShareStepRequest, context: Context
     ) -> steps_pb2.ShareStepResponse:
         """Let another node read a log, and look for a step in it."""
         with _explained(request.step.name):
@@ -225,7 +225,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         return response
 
     async def SaveStep(
-        self, request: steps_pb2.SaveStepRequest, context: _Context
+        self, request: steps_pb2.SaveStepRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
         end_s = time.monotonic() + _LOAD_S
@@ -255,14 +255,14 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         self._logs = logs
 
     async def ListSegments(
-        self, request: steps_pb2.ListSegmentsRequest, context: _Context
+        self, request: steps_pb2.ListSegmentsRequest, context: Context
     ) -> steps_pb2.FileSizes:
         """Return which files of a log this node has."""
         with _explained():
             return await self._logs.list_received(request.log, request.epoch)
 
     async def GetSegment(
-        self, request: steps_pb2.GetSegmentRequest, context: _Context
+        self, request: steps_pb2.GetSegmentRequest, context: Context
     ) -> steps_pb2.GetSegmentResponse:
         """Return a file of a log, for a check or a repair."""
         with _explained():
@@ -270,7 +270,7 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         return steps_pb2.GetSegmentResponse(data=data)
 
     async def WriteSegment(
-        self, request: steps_pb2.WriteSegmentRequest, context: _Context
+        self, request: steps_pb2.WriteSegmentRequest, context: Context
     ) -> empty_pb2.Empty:
         """Store a segment durably."""
         with _explained():
@@ -278,7 +278,7 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         return empty_pb2.Empty()
 
     async def ReadSegments(
-        self, request: steps_pb2.ReadSegmentsRequest, context: _Context
+        self, request: steps_pb2.ReadSegmentsRequest, context: Context
     ) -> steps_pb2.ReadSegmentsResponse:
         """Send parts of a log to a node that starts a sandbox from it."""
         numbers = request.places[: 3 * (READ_PLACES_MAX + 1)]

@@ -284,7 +284,6 @@ def receive_files(
     size_bytes: int,
     disks: Disks | None,
     owner: str,
-    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> None:
     """Create a disk with the files of a blob. Its file is not synced. Blocking.
 
@@ -297,7 +296,6 @@ def receive_files(
         size_bytes: The new disk's size.
         disks: Creates the disk of a sandbox; None means that it is a volume.
         owner: Pays for the work.
-        on_progress: Called with the bytes that were written, and all bytes.
 
     Raises:
         DataUnavailableError: No source has one of the chunks.
@@ -329,12 +327,8 @@ def receive_files(
         stack.callback(wait_until_released, disk)
         return Disks.mount(disk)
 
-    def report(done_bytes: int, total_bytes: int) -> None:
-        check_reserve(disk.parent, done_bytes)
-        on_progress(done_bytes, total_bytes)
-
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
-        arriving = ArrivingDisk(fetch, create, report)
+        arriving = ArrivingDisk(fetch, create, partial(check_reserve, disk.parent))
         with contextlib.closing(arriving):
             JobRunner(owner).call(_receive, index, disks is None, arriving, stop)
 
@@ -346,7 +340,7 @@ class ArrivingDisk(Grant):
         self,
         fetch: Callable[[Sequence[int]], Iterator[bytes]],
         create: Callable[[int, int], int],
-        report: Callable[[int, int], None],
+        report: Callable[[int], None],
     ) -> None:
         self._fetch = fetch
         self._create = create
@@ -385,9 +379,9 @@ class ArrivingDisk(Grant):
         NewDisk(self._mount).add_symlink(path, name, target)
 
     @request
-    def report(self, done_bytes: Amount, total_bytes: Amount) -> None:
+    def report(self, done_bytes: Amount) -> None:
         """Report how much was written. Raises an OSError if the node's disk is full."""
-        self._report(done_bytes, total_bytes)
+        self._report(done_bytes)
 
 
 @job()
@@ -415,7 +409,7 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
                 if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:
                     sync_new_disk(top)
                 if done_bytes % MIB <= written_bytes or done_bytes == total_bytes:
-                    disk.report(done_bytes, total_bytes)
+                    disk.report(done_bytes)
             set_properties(top, placed)
         sync_new_disk(top)
 
