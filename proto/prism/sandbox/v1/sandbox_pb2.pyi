@@ -3400,8 +3400,9 @@ class ExecExit(_message.Message):
     image failed on the node while the command ran. That is a fault of the cluster, so retry the
     work in a new sandbox. CPU_TIME_EXCEEDED: the command has used more than its `cpu_time`.
     NODE_OVERLOADED replaces TIMEOUT if the command has waited for a CPU for over a third of its
-    `timeout`, which is a fault of the cluster too. So is LEASE_EXPIRED: the command has failed
-    after it was frozen or cut off from its client, because its node had no lease. Otherwise empty.
+    `timeout`, and also means that the node could not tell whether it has kept its `cpu_time`.
+    That is a fault of the cluster too. So is LEASE_EXPIRED: the command has failed after it was
+    frozen or cut off from its client, because its node had no lease. Otherwise empty.
     """
     step: _builtins.int
     """Number of the command's step in the history of the sandbox. 0 if the command is not recorded in
