@@ -85,11 +85,11 @@ class Journal:
         self._copied = 0
         #: A sync has failed. Nothing counts as synced until the database has all transactions.
         self._is_untrusted = False
-        #: Describes the damage that was found when the database was read; empty if there was none.
+        #: Describes the damage that was found when the database was read; None if there was none.
         self.problem: str | None = None
         #: Exists from the loss of records until the agent has looked at all their sandboxes.
         self._loss_marker = path.with_name(f"{FILE}-incomplete")
-        #: Guards all fields above. Never held during a sync.
+        #: Guards the connection and the changes. `sync` waits under it only above `_PAGES_MAX`.
         self._lock = threading.Lock()
         #: Held by the one thread that syncs.
         self._sync_lock = threading.Lock()
@@ -307,8 +307,12 @@ class Journal:
         """
         if self._connection is None:
             try:
-                self._connection = self._open_database()
-                self._log = os.open(f"{self._file}-wal", os.O_RDONLY | os.O_CLOEXEC)
+                with contextlib.ExitStack() as on_error:
+                    connection = self._open_database()
+                    on_error.callback(connection.close)
+                    self._log = os.open(f"{self._file}-wal", os.O_RDONLY | os.O_CLOEXEC)
+                    on_error.pop_all()
+                self._connection = connection
             except (OSError, sqlite3.Error) as error:
                 raise StartupError(f"--data-dir: {self._file}: {error}") from None
         return self._connection
@@ -323,13 +327,16 @@ class Journal:
         try:
             for statement in _SETUP:
                 connection.execute(statement)
-            connection.execute("SELECT * FROM records LIMIT 0")  # decodes the names of the columns
+            connection.execute(_SELECT_ONE, ("",))  # checks the names of the columns
             (result,) = connection.execute("PRAGMA quick_check(1)").fetchone()
             if result == "ok":
                 return connection
-        except sqlite3.OperationalError:  # such as a full disk
-            connection.close()
-            raise
+        except sqlite3.OperationalError as error:
+            # SQLITE_ERROR means a damaged column name or format number.
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:  # such as a full disk
+                connection.close()
+                raise
+            result = str(error)
         except _DAMAGE_ERRORS as error:
             result = str(error)
         self._report_damage(result)

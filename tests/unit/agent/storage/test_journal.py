@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from prism_agent.storage import journal as journal_module
 from prism_agent.storage.journal import Journal, is_safe_id
 from prism_agent.storage.record import Record
+from prism_contract.errors import StartupError
 from tests.unit.agent.storage.journals import make_record, read_journal
 
 #: Size of a page of the database.
@@ -301,3 +302,34 @@ def test_a_name_that_no_sandbox_can_have_is_not_a_leftover(path: Path) -> None:
     (path / "lost+found").mkdir()
     (path / "sb-1").mkdir()
     assert read_journal(path) == ({}, ["sb-1"])
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(b"sandbox_id", b"sandbox_ie"), (b"\0\0\0\1\0\0\0\4", b"\0\0\0\1\0\0\0\5")],
+    ids=["column", "format"],
+)
+def test_damage_that_sqlite_takes_for_a_wrong_statement_is_repaired(
+    path: Path, old: bytes, new: bytes
+) -> None:
+    write_many(path, 1)
+    journal_file(path).write_bytes(journal_file(path).read_bytes().replace(old, new, 1))
+    with contextlib.closing(Journal(path)) as journal:
+        journal.load()
+        journal.forget("sb-000")
+        journal.flush()
+        assert "the journal was damaged" in journal.problem
+
+
+def test_an_open_without_a_free_descriptor_can_be_repeated(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_many(path, 1)
+    with contextlib.closing(Journal(path)) as journal:
+        with monkeypatch.context() as broken:
+            broken.setattr(os, "open", Mock(side_effect=OSError(errno.EMFILE, "too many")))
+            with pytest.raises(StartupError, match="too many"):
+                journal.load()
+        journal.save(make_record("sb-1"))
+        journal.sync()
+        assert journal.synced == journal.position
