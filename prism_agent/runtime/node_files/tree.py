@@ -107,8 +107,10 @@ class SandboxFiles:
                 self._temporary = None
                 with contextlib.suppress(OSError):
                     system.unlink(name, dir_fd=directory)
-            while self._open:
-                system.close(self._open.pop())
+            with contextlib.ExitStack() as stack:  # on NFS, a close can fail
+                for descriptor in self._open:
+                    stack.callback(system.close, descriptor)
+                self._open.clear()
 
     def info(
         self, path: str, status: os.stat_result, name: str = "", directory: int | None = None
@@ -253,7 +255,7 @@ class SandboxFiles:
                 for count, entry in enumerate(entries, 1):
                     checkpoint()
                     if count > limits.LIST_ENTRIES_MAX:
-                        raise _too_many_entries(path)
+                        raise _too_many_entries(path, str(limits.LIST_ENTRIES_MAX))
                     try:
                         status = entry.stat(follow_symlinks=False)
                     except FileNotFoundError:
@@ -264,7 +266,7 @@ class SandboxFiles:
                             info.attributes.update(read_attributes(directory, entry.name, status))
                     size += info.ByteSize() + 8
                     if size > limits.LIST_BYTES_MAX:
-                        raise _too_many_entries(path)
+                        raise _too_many_entries(path, f"{limits.LIST_BYTES_MAX} bytes")
                     files.append(info)
         return sorted(files, key=lambda each: each.path)
 
@@ -316,6 +318,8 @@ class SandboxFiles:
     def make_link(self, path: str, target: str) -> sandbox_pb2.FileInfo:
         """Create a symbolic link, replacing an existing file or link. The target need not exist."""
         with translate_os_errors(path):
+            # First, because the link can change the meaning of a relative path.
+            absolute_path = self.absolute(path)
             directory, name = self.parent_of_file(path)
             temporary = _temporary_name()
             system.symlink(target, temporary, dir_fd=directory)
@@ -323,7 +327,7 @@ class SandboxFiles:
             system.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
             self._temporary = None
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
-        return self.info(self.absolute(path), status, name, directory)
+        return self.info(absolute_path, status, name, directory)
 
     def move(self, source: str, target: str) -> sandbox_pb2.FileInfo:
         """Rename a file or directory. An existing file at the target is replaced."""
@@ -490,9 +494,9 @@ def _temporary_name() -> str:
     return f".prism-{secrets.token_hex(8)}"
 
 
-def _too_many_entries(path: str) -> WrongStateError:
+def _too_many_entries(path: str, limit: str) -> WrongStateError:
     return WrongStateError(
-        f"{shorten(path)} has too many entries to list ({limits.LIST_ENTRIES_MAX} at most); run ls "
+        f"{shorten(path)} has too many entries to list ({limit} at most); run ls "
         "in the sandbox instead",
         field="path",
         reason="TOO_MANY_FILES",

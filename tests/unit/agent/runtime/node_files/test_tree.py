@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from prism_agent import limits
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds
@@ -20,6 +21,7 @@ from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.turns import ProjectWork
 from prism_contract.errors import DiskFullError, NotFoundError, WrongStateError
 from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.system import redirected
 from prism_formats.checkpoints import StoppedError
 from tests import needs
 
@@ -169,6 +171,43 @@ def test_a_moved_working_directory_is_described_with_its_new_path(tmp_path: Path
     files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()), "/a/b")
     with contextlib.closing(files):
         assert files.move("/a/b", "../c").path.startswith("/a/")
+
+
+def test_a_link_that_becomes_the_working_directory_is_described_with_its_path(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "data").mkdir()
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()), "/work")
+    with contextlib.closing(files):
+        assert files.make_link("work", "/data").path == "/work"
+
+
+def test_all_descriptors_are_closed_although_one_close_fails(tmp_path: Path) -> None:
+    """NFS reports a failed write when the file is closed."""
+    root = os.open(tmp_path, os.O_PATH)
+    files = SandboxFiles(root, SandboxIds(os.geteuid()))
+    file = files.create_temporary(files.find("/"))
+    closed = []
+
+    def close(descriptor: int) -> None:
+        os.close(descriptor)
+        closed.append(descriptor)
+        if descriptor == file:
+            raise OSError(errno.EIO, "the write has failed")
+
+    with redirected(Mock(wraps=os, close=close)), pytest.raises(OSError, match="has failed"):
+        files.close()
+    assert root in closed
+
+
+def test_a_list_that_is_too_large_does_not_blame_the_number_of_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setattr(limits, "LIST_BYTES_MAX", 10)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    with contextlib.closing(files), pytest.raises(WrongStateError, match="10 bytes at most"):
+        files.list_directory("/", False)
 
 
 def _unpack(root: Path, path: Path, *entries: Entry, as_edits: bool) -> list[str]:
