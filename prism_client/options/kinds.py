@@ -115,6 +115,8 @@ def _size(parse_text: Callable[[str], int]) -> Kind:
 
 def _items(name: str, values: Any) -> list[Any]:
     check_list(name, values)
+    if values and isinstance(values, Mapping | bool):  # a dictionary would lose its values
+        raise TypeError(f"{name}: must be a list, not a {type(values).__name__}")
     return list(values or ())
 
 
@@ -147,7 +149,7 @@ def _start_command(name: str, args: Any) -> pb.StartCommand | None:
 def _ready_check(name: str, check: Any) -> pb.StartCommand:
     given = str(check) if type(check) is int else check_text(name, check)
     if is_integer(given, signed=True):
-        return pb.StartCommand(ready_port=parse_integer(given[:9], signed=True))
+        return pb.StartCommand(ready_port=parse_integer(given, signed=True))
     return pb.StartCommand(ready_command=given)
 
 

@@ -153,6 +153,22 @@ def test_the_error_for_a_text_of_a_wrong_type_names_the_option(name: str, value:
         options.make_request("host", {name: value})
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("tmpfs", {"/a": "size=1m"}), ("secrets", {"KEY": "VARIABLE"}), ("cap_add", True)],
+)
+def test_a_dictionary_or_a_switch_is_not_a_list(name: str, value: Any) -> None:
+    with pytest.raises(TypeError, match=f"^{name}: must be a list"):
+        options.make_request("host", {name: value})
+
+
+def test_the_port_of_a_ready_check_keeps_all_its_digits() -> None:
+    given: Any = {"start_command": True, "ready_check": "0000008080"}
+    assert options.make_request("host", given).spec.start_command.ready_port == 8080
+    with pytest.raises(InvalidArgumentError, match=r"^ready_check: .*out of range"):
+        options.make_request("host", given | {"ready_check": 12345678901})
+
+
 def test_a_public_port_is_a_whole_number() -> None:
     given: Any = {"public_ports": [80.0]}
     with pytest.raises(TypeError, match="whole number"):
