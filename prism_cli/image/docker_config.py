@@ -4,7 +4,7 @@ import json
 import os
 from base64 import b64decode
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import typer
 from prism.image.v1 import image_pb2
@@ -12,6 +12,9 @@ from prism.image.v1 import image_pb2
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_registry
 from prism_formats.archive import links
+
+#: Docker's user name for an identity token, by which a node recognizes one.
+_IDENTITY_USER: Final = "<token>"
 
 
 def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
@@ -55,7 +58,10 @@ def _to_login(key: str, entry: dict[str, Any]) -> image_pb2.LoginRequest:
     """Convert an entry of `auths`. The password is empty if the file does not have it."""
     username = entry.get("username", "")
     password = entry.get("password", "")
-    if entry.get("auth"):
+    if entry.get("identitytoken"):
+        username = _IDENTITY_USER
+        password = entry["identitytoken"]
+    elif entry.get("auth"):
         username, _, password = b64decode(entry["auth"]).decode().partition(":")
     return image_pb2.LoginRequest(
         registry=parse_registry(key, "--file"), username=username, password=password

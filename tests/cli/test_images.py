@@ -10,6 +10,7 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1 import volume_pb2
 
+from prism_agent.data.images.credentials import IDENTITY_TOKEN
 from prism_cli.image.docker_config import read_logins
 from prism_contract.errors import NotFoundError
 from prism_contract.image_names import BUILD_CACHE
@@ -174,6 +175,15 @@ def test_login_skips_keys_that_are_not_registries(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text(json.dumps({"auths": {key: {"password": "1"} for key in keys}}))
     assert [each.registry for each in read_logins(file, "")] == [REGISTRY]
+
+
+def test_login_reads_an_identity_token(tmp_path: Path) -> None:
+    """`az acr login` writes such an entry, with a user name and no password."""
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps({"auths": {REGISTRY: {"auth": "MDA6", "identitytoken": "abc"}}}))
+    [login] = read_logins(file, REGISTRY)
+    assert login.username == IDENTITY_TOKEN
+    assert login.password == "abc"
 
 
 def test_a_build_secret_with_an_unknown_key_is_refused(inline: Run, tmp_path: Path) -> None:
