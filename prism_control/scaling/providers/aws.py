@@ -58,7 +58,8 @@ def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
     )
     return [
         _Machine(
-            next(tag["Value"] for tag in each["Tags"] if tag["Key"] == "Name"),
+            # An operator can remove the name.
+            {tag["Key"]: tag["Value"] for tag in each["Tags"]}.get("Name") or each["InstanceId"],
             each["InstanceId"],
             each["State"]["Name"],
             each.get("InstanceLifecycle") == "spot",
