@@ -1,5 +1,6 @@
 """What a compose file may say, and what is refused."""
 
+import asyncio
 import os
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
@@ -611,6 +612,29 @@ async def test_a_health_check_that_an_outage_has_held_up_does_not_count(
     check = HealthCheck(("a",), 1e-9, 30, 1, 0, 5)
     await wait_until_healthy(Mock(), Service("web"), check, "")
     assert run.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("start_period_s", "first"), [(60, Result(1)), (0, LeaseExpiredError(Result(1)))]
+)
+async def test_a_check_in_the_start_period_or_in_an_outage_uses_up_no_retry(
+    start_period_s: float, first: object
+) -> None:
+    loop = Mock()
+    loop.time.return_value = 0
+
+    async def run_slowly(*_: object, **__: object) -> object:
+        loop.time.return_value += 100
+        return await results()
+
+    results = AsyncMock(side_effect=[first, Result(1), Result(0)])
+    check = HealthCheck(("a",), 1, 100, 2, start_period_s, 1)
+    with (
+        patch("prism_client.aio.operations.commands.run", run_slowly),
+        patch.multiple(asyncio, sleep=AsyncMock(), get_running_loop=lambda: loop),
+    ):
+        await wait_until_healthy(Mock(), Service("web"), check, "")
+    assert results.call_count == 3
 
 
 async def test_a_directory_with_a_pipe_and_a_nested_mount_is_copied(directory: Path) -> None:

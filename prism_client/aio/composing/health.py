@@ -1,7 +1,6 @@
 """Waits until a service is healthy, or its command has ended."""
 
 import asyncio
-import itertools
 import json
 from collections.abc import Sequence
 from typing import Any, Final
@@ -59,7 +58,10 @@ async def wait_until_healthy(
     longest_s = max(check.interval_s, check.delay_s(is_starting=True), _FIRST_CHECK_DELAY_S)
     backoff = Backoff(_FIRST_CHECK_DELAY_S, longest_s, factor=1.5, jitter=0)
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
-    for attempt in itertools.count(1):
+    attempt = 0
+    while True:
+        if loop.time() - start_s >= check.start_period_s:  # earlier failures do not count
+            attempt += 1
         try:
             result = await commands.run(
                 reference_of(sandbox),
@@ -75,7 +77,9 @@ async def wait_until_healthy(
                 raise
             result = error.result
         except LeaseExpiredError:
-            start_s = loop.time()  # the service was frozen too, so it gets its time again
+            # The service was frozen too, so it gets its time and its retries again.
+            start_s = loop.time()
+            attempt = 0
             continue
         if result.exit_code == 0:
             return
