@@ -42,6 +42,8 @@ class FileEventStream:
                 response = await self._read()
                 break
             except (RemoteError, UnreachableError) as error:
+                if self._closed.is_set():
+                    return None
                 await self._reconnection.wait(error)
         if response is grpc.aio.EOF:
             return None

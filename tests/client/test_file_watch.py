@@ -3,11 +3,14 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
+import grpc.aio
 import pytest
+from grpc.aio import Metadata
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncFiles
 from prism_client.aio.operations.reference import SandboxRef
+from prism_client.errors import UnreachableError
 
 
 def files_with(call: Mock) -> AsyncFiles:
@@ -31,3 +34,21 @@ async def test_close_ends_the_iteration_of_another_task() -> None:
     watch = await files_with(Mock(read=responses.get)).watch("/a")
     reading = anext(aiter(watch), None)
     assert [*await asyncio.gather(reading, watch.close(), return_exceptions=True)] == [None, None]
+
+
+async def test_close_ends_the_iteration_of_a_task_that_waits_for_a_connection() -> None:
+    refused = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata())
+    link = Mock()
+    link.stubs.sandboxes.WatchFiles.return_value.read = AsyncMock(
+        side_effect=[pb.WatchFilesResponse(), refused]
+    )
+
+    async def route(_request: object) -> Mock:
+        if not link.refused.called:
+            return link
+        await watch.close()
+        raise UnreachableError("no control node answers")
+
+    connection = Mock(route=route, find_cause=AsyncMock(), sandbox_timeout_s=0)
+    watch = await AsyncFiles(SandboxRef(connection, "web")).watch("/a")
+    assert [change async for change in watch] == []
