@@ -17,11 +17,15 @@ def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
     """
     # Without these checks, root could replace /dev/stdout or /dev/null.
     if path.exists() and not path.is_file():
-        raise OSError(errno.EINVAL, "is not a regular file")
+        raise OSError(errno.EINVAL, "is not a regular file", str(path))
     if path.is_symlink():
-        raise OSError(errno.EINVAL, "is a symbolic link; use the path of its target")
+        raise OSError(errno.EINVAL, "is a symbolic link; use the path of its target", str(path))
     temporary_path = path.with_name(f".prismctl.{secrets.token_hex(8)}")
-    descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    except OSError as error:
+        error.filename = str(path)  # the caller does not know the temporary name
+        raise
     try:
         with open(descriptor, "wb") as file:
             yield file

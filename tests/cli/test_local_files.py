@@ -31,3 +31,11 @@ def test_a_link_such_as_dev_stdout_is_not_replaced(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="symbolic link"), write_atomically(link):
         pass
     assert link.is_symlink()
+
+
+@pytest.mark.parametrize("name", ["missing/backup", "directory", "link"])
+def test_an_error_names_the_file_that_the_caller_has_given(tmp_path: Path, name: str) -> None:
+    (tmp_path / "directory").mkdir()
+    (tmp_path / "link").symlink_to("other")
+    with pytest.raises(OSError, match=f"/{name}'"), write_atomically(tmp_path / name):
+        pass
