@@ -12,12 +12,17 @@ from typing import Final
 #: PATH of the image. The errors are in English.
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C"}
 
-#: A pipe could block the reader forever.
+#: A pipe could block the reader forever. For a directory, BusyBox's `head` reports an I/O error.
 _READ: Final = """
-if [ -e "$1" ] && [ ! -f "$1" ] && [ ! -d "$1" ]; then echo "$1: Invalid argument" >&2; exit 1; fi
+if [ -d "$1" ]; then echo "$1: Is a directory" >&2; exit 1; fi
+if [ -e "$1" ] && [ ! -f "$1" ]; then echo "$1: Invalid argument" >&2; exit 1; fi
 exec head -c "$2" -- "$1"
 """
-_WRITE: Final = 'mkdir -p -- "$2" && cat > "$1"'
+#: A pipe could block the writer too.
+_WRITE: Final = """
+if [ -p "$1" ]; then echo "$1: Invalid argument" >&2; exit 1; fi
+mkdir -p -- "$2" && cat > "$1"
+"""
 _ERRORS: Final = {
     os.strerror(code): code
     for code in (
