@@ -2,16 +2,19 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock, Mock
+from urllib.parse import urlsplit
 
 import pytest
 from mcp import Client, MCPError
 from mcp.server.mcpserver.exceptions import ToolError
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import Usage
+from prism_client import PrismError, Usage
 from prism_client.aio.connection import Connection
-from prism_client.config import ClientConfig
-from prism_client.integrations.mcp import create_server, expose_at_gateway
+from prism_client.aio.forwarding import PortForwarder
+from prism_client.config import DEFAULT_GATEWAY, ClientConfig
+from prism_client.integrations.mcp import create_server, expose_at_gateway, stdio
 from prism_client.integrations.mcp.output import PAGE_BYTES, Page, describe
 from prism_client.integrations.mcp.server import MCPServer
 from prism_client.integrations.mcp.tools import Tools
@@ -179,3 +182,18 @@ async def test_the_content_decides_the_type_of_an_image(fake: FakePrism, tools: 
     assert image.to_image_content().mime_type == "image/jpeg"
     fake.ReadFile = lambda _: []
     assert await tools.read_file("box", "/a.png") == "[/a.png has 0 lines]"
+
+
+async def test_a_port_gets_a_new_url_after_a_stop_has_ended_its_forward(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    gone = PrismError("the sandbox has stopped", reason="SANDBOX_GONE")
+    monkeypatch.setattr(PortForwarder, "connect", AsyncMock(side_effect=gone))
+    arguments = Mock(config=Mock(gateway=DEFAULT_GATEWAY)), pb.Sandbox(id="sb-1"), 80
+    async with vars(stdio)["_exposed_ports"]() as expose, asyncio.timeout(20):
+        first = await expose(*arguments)
+        assert await expose(*arguments) == first
+        _, writer = await asyncio.open_connection("127.0.0.1", urlsplit(first).port)
+        while await expose(*arguments) is first:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        writer.close()
