@@ -56,8 +56,9 @@ class ImageTransferServicer(
     ) -> AsyncIterator[bytes]:
         """Read chunks of a layer or of a disk from a node or a region that has them."""
         check_digest(request.digest)
-        # Only the leader may choose the folder in the object store.
+        # Only the leader may make a source read the object store or a registry.
         request.stored_folder = ""
+        request.fetch_missing = False
         machine, reader = await self._authenticate(request.node_id, context)
         request.node_id = reader.id
         async for response in self._transfers.read(machine, reader, request, context):

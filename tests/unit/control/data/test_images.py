@@ -363,6 +363,20 @@ async def test_only_the_target_of_a_move_may_read_its_data(move_id: str, node_id
         await anext(ImageTransferServicer(leader.api, leader.copies).ReadChunks(request, CALL))
 
 
+async def test_the_target_of_a_move_cannot_set_the_fields_of_the_leader() -> None:
+    leader = Leader()
+    leader.machine = moving().machine
+    leader.agents["ReadChunks"] = source = Mock(return_value=b"chunk")
+    request = pb.ReadChunksRequest(
+        move_id="m1", node_id="n2", digest=DIGEST, stored_folder="a", fetch_missing=True
+    )
+    servicer = ImageTransferServicer(leader.api, leader.copies)
+    assert [each async for each in servicer.ReadChunks(request, CALL)] == [b"chunk"]
+    assert source.call_args.args[1] == pb.ReadChunksRequest(
+        move_id="m1", node_id="n2", digest=DIGEST
+    )
+
+
 async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: Leader) -> None:
     leader.run(register("n3", address="n3"))
     details = snapshot_pb2.Snapshot(id="snap-2", image="true").SerializeToString()
