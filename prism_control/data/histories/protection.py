@@ -67,6 +67,14 @@ def _describe_silent_holder(machine: Machine, log: LogRow) -> str | None:
     return next((f"node {it.name} does not answer" for it in silent), None)
 
 
+def _describe_missing_replica(machine: Machine, log: LogRow) -> str:
+    planner = LogPlanner(machine)
+    reason = planner.obstacle(log) or log.problem
+    if not (reason or log.joining or planner.has_next_place(log, ())):
+        reason = _describe_silent_holder(machine, log) or ""
+    return reason or "a new replica is being made"
+
+
 def lag_of_history(
     machine: Machine, history: HistoryRow, summaries: Mapping[Stream, steps_pb2.StreamSummary]
 ) -> node_pb2.ProtectionLag | None:
@@ -79,8 +87,7 @@ def lag_of_history(
         summary = summaries[stream]
         if not log.in_sync.store and _count_alive(machine, log.in_sync.holders) < 2:
             steps += summary.steps
-            obstacle = LogPlanner(machine).obstacle(log)
-            reasons.append(obstacle or log.problem or "a new replica is being made")
+            reasons.append(_describe_missing_replica(machine, log))
         elif summary.unsent_steps:
             steps += summary.unsent_steps
             reasons.append(log.problem or _describe_silent_holder(machine, log))
