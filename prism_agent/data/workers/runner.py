@@ -203,7 +203,13 @@ class _Worker:
             self._process = stack.enter_context(_parent.fork(task, [other.fileno(), *kill_pipe]))
             charge = charged("worker", project, self._process.fileno(), self._buffered_bytes)
             self.charge = stack.enter_context(charge)
-            threading.Thread(target=self._watch, args=(stack.pop_all(),), daemon=True).start()
+            # The thread cannot close this stack before the caller releases the project's lock.
+            watched = contextlib.ExitStack()
+            try:
+                threading.Thread(target=self._watch, args=(watched,), daemon=True).start()
+            except RuntimeError:
+                raise OSError(errno.EAGAIN, "the node cannot start a worker") from None
+            watched.push(stack.pop_all())
 
     def _buffered_bytes(self) -> int:
         return sum(it.buffered_bytes for it in self._monitors.copy())

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -254,3 +254,14 @@ def test_a_project_that_has_used_its_share_keeps_only_tiny_jobs_in_the_agent(
     assert own.run("blue", medium)
     clock.monotonic.return_value = 60
     assert own.run("red", medium)
+
+
+def test_a_worker_without_a_thread_to_watch_it_leaves_no_descriptor() -> None:
+    JobRunner("blue").call(process_for, LARGE)  # starts the parent
+    before = os.listdir("/proc/self/fd")
+    with (
+        patch.object(threading.Thread, "start", side_effect=RuntimeError),
+        pytest.raises(OSError, match="cannot start a worker"),
+    ):
+        JobRunner("red").call(process_for, LARGE)
+    assert {*os.listdir("/proc/self/fd")} <= {*before}
