@@ -3,13 +3,16 @@
 import socket
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import psutil
 
 from prism_client.aio.operations.cluster import list_control_nodes
 from prism_client.aio.operations.nodes import list_nodes
 from prism_client.sync.client import Client
+
+#: The start of the name of a control node.
+_CONTROL: Final = "prismd/"
 
 
 class Usage(NamedTuple):
@@ -23,7 +26,7 @@ def list_daemons(client: Client) -> dict[str, str]:
     """Return the API address of each control node and each node, by a name for reports."""
     control = client.run(list_control_nodes)
     return {
-        **{f"prismd/{each.name}": each.api_address for each in control},
+        **{_CONTROL + each.name: each.api_address for each in control},
         **{f"prism-agent/{each.name}": each.address for each in client.run(list_nodes)},
     }
 
@@ -45,11 +48,20 @@ class DaemonMeter:
             if pid := pids.get((host, port)):
                 with suppress(psutil.Error):
                     process = psutil.Process(pid)
-                    times = process.cpu_times()
-                    before_s = self._cpu_s.get(process, 0.0)
-                    self._cpu_s[process] = cpu_s = times.user + times.system
-                    usage[name] = Usage(cpu_s - before_s, process.memory_info().rss / 1e6)
+                    # A control node's children are its workers. An agent's include sandboxes.
+                    workers = process.children() if name.startswith(_CONTROL) else []
+                    parts = [self._take_part(process)]
+                    for worker in workers:
+                        with suppress(psutil.Error):  # it has ended
+                            parts.append(self._take_part(worker))
+                    usage[name] = Usage(*map(sum, zip(*parts, strict=True)))
         return usage
+
+    def _take_part(self, process: psutil.Process) -> Usage:
+        times = process.cpu_times()
+        before_s = self._cpu_s.get(process, 0.0)
+        self._cpu_s[process] = cpu_s = times.user + times.system
+        return Usage(cpu_s - before_s, process.memory_info().rss / 1e6)
 
 
 def _listening_pids() -> dict[tuple[str, str], int | None]:
