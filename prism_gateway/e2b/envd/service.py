@@ -157,9 +157,11 @@ class Envd:
         if record.wakes and path != "/health":
             await ensure_running(connection, await get_sandbox(connection, sandbox_id))
         timeout = headers.get("connect-timeout-ms")
+        # A signature covers the user in the URL, but no header.
+        authorization = headers.get("authorization") if has_token or record.is_open else ""
         call = SandboxCall(
             SandboxRef(connection, sandbox_id),
-            user_of(headers.get("authorization"), record.user),
+            user_of(authorization, record.user),
             parse_integer(timeout) / 1000 if is_integer(timeout) and len(timeout) <= 10 else None,
             record.directory,
         )

@@ -362,6 +362,9 @@ def test_a_signed_url_needs_no_token(gateway: GatewayClient, sandbox: E2BSandbox
     query = urllib.parse.urlencode({"path": "a.txt", "signature": f"v1_{digest}"})
     assert gateway.request("GET", f"/files?{query}").body == b"content\n"
     assert gateway.request("GET", f"/files?{query}&username=root").status == 401
+    # The signature does not cover headers, so they cannot choose the home directory of root.
+    as_root = {"Authorization": f"Basic {base64.b64encode(b'root:').decode()}"}
+    assert gateway.request("GET", f"/files?{query}", headers=as_root).body == b"content\n"
 
 
 def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
