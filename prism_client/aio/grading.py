@@ -265,7 +265,12 @@ def _checked_paths(paths: Sequence[str]) -> list[str]:
     if pattern := next((each for each in paths if "*" in each), ""):
         text = f"paths: {pattern!r} is a pattern; name its directory, and use `exclude`"
         raise InvalidArgumentError(text, field="paths")
-    return sorted({posixpath.normpath("/" + each.lstrip("/")) for each in paths})
+    return sorted({_normalize(each) for each in paths})
+
+
+def _normalize(path: str) -> str:
+    """Return an absolute path as the cluster stores it. `normpath` keeps two leading slashes."""
+    return posixpath.normpath("/" + path.lstrip("/"))
 
 
 def _tops(paths: Collection[str]) -> list[str]:
@@ -281,8 +286,10 @@ def _checked_patterns(exclude: Sequence[str]) -> list[str]:
     if isinstance(exclude, str):
         raise TypeError(f"exclude: {exclude!r} must be in a list: [{exclude!r}]")
     patterns = [check_text("exclude", each).rstrip("/") for each in exclude]
+    if any(given and not each for given, each in zip(exclude, patterns, strict=True)):
+        raise InvalidArgumentError("exclude: '/' would exclude all changes", field="exclude")
     for each in patterns:
-        if "/" in each and each != posixpath.normpath("/" + each.lstrip("/")):
+        if "/" in each and each != _normalize(each):
             text = f"exclude: {each!r} is neither a name nor a plain absolute path"
             raise InvalidArgumentError(text, field="exclude")
     return patterns
@@ -474,7 +481,7 @@ async def start_grader(
         raise InvalidArgumentError("snapshot: the submission names it already", field="snapshot")
     request = make_request("host", options)
     mounted = [it.path for it in request.spec.mounts] + [it.path for it in request.spec.volumes]
-    hidden = [posixpath.normpath(path) for path in mounted]
+    hidden = [_normalize(path) for path in mounted]
     snapshot = snapshot_pb2.Snapshot(spec=sandbox_pb2.SandboxSpec.FromString(submission.settings))
     if not submission.settings:  # the caller has made the submission
         snapshot = await get_snapshot(connection, submission.snapshot)
@@ -485,7 +492,7 @@ async def start_grader(
         snapshot.spec.history.FromNanoseconds(round(submission.history_s * 1e9))
         snapshot.spec.on_node_loss = sandbox_pb2.ON_NODE_LOSS_RESTORE
     apply_snapshot(snapshot, request)
-    hidden += [posixpath.normpath(it.path) for it in request.spec.mounts if it.image]  # inherited
+    hidden += [_normalize(it.path) for it in request.spec.mounts if it.image]  # inherited
     if request.spec.HasField("start_command"):
         request.spec.start_command.on_demand = True  # a server must load the submitted files
     if (parent := submission.parent) is not None:

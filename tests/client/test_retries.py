@@ -126,16 +126,26 @@ async def test_a_lost_response_to_a_removal_is_not_blamed_on_a_submission(fake: 
         assert not fake.failures["RemoveFile"]
 
 
+@pytest.mark.parametrize("path", ["/a/tests", "//a/tests"])
 async def test_a_grader_keeps_the_directories_above_its_mounts(
-    fake: FakePrism, monkeypatch: pytest.MonkeyPatch
+    fake: FakePrism, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     """A node refuses to remove them."""
     monkeypatch.setattr(AsyncFiles, "remove", remove := AsyncMock())
     removed = ["/a", "/a/b", "/a/b/c", "/a/tests", "/a/tests/t"]
     submission = Submission("ready", "", files={}, directories=[], removed=removed, ignored=[])
+    volumes = {"answers": path}
+    async with AsyncPrism(fake.address) as prism, prism.create_grader(submission, volumes=volumes):
+        remove.assert_called_once_with("/a/b", recursive=True)
+    remove.reset_mock()
     mounts = ["snapshot://task:/a/tests"]
     async with AsyncPrism(fake.address) as prism, prism.create_grader(submission, mounts=mounts):
         remove.assert_called_once_with("/a/b", recursive=True)
+
+
+async def test_a_submission_refuses_to_exclude_the_root(sandbox: AsyncSandbox) -> None:
+    with pytest.raises(errors.InvalidArgumentError, match="exclude"):
+        await sandbox.submission("ready", ["/workspace"], exclude=["/"])
 
 
 async def test_a_grader_leaves_out_the_changes_below_an_inherited_mount(
