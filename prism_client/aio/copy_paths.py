@@ -73,17 +73,20 @@ class LocalDestination:
         self._is_directory = os.path.isdir(path)
         if self._is_directory:
             return
+        # With a slash at its end, the path of a file would seem not to exist.
+        path = path.removesuffix("/.").rstrip("/")
         if os.path.islink(path):
             # The user named the link, so its target is replaced and the link stays.
             path = real
-        self.directory, self.name = os.path.split(path.removesuffix("/.").rstrip("/"))
+        self.directory, self.name = os.path.split(path)
         self.directory = self.directory or "."
 
     def check(self, *, is_directory: bool) -> None:
         """Raise ClientError if a file or directory cannot be copied to this destination."""
         if self._is_directory:
             return
-        if is_directory and os.path.exists(self._path) and not os.path.isdir(self._path):
+        target = os.path.join(self.directory, self.name)
+        if is_directory and os.path.exists(target) and not os.path.isdir(target):
             raise _mismatch(f"{self._path} is a file, but the source is a directory")
         if not is_directory and self._path.endswith(("/", "/.")):
             raise _mismatch(f"{self._path}: no such directory")

@@ -148,6 +148,8 @@ def test_archives_come_from_stdin_and_go_to_stdout(
         ("-", "web:file", "web:file is not a directory; - is a tar archive"),
         ("web:none", "{local_dir}", "web:none: no such file"),
         ("web:dir", "{local_dir}/file", "is a file, but the source is a directory"),
+        ("web:dir", "{local_dir}/file/", "is a file, but the source is a directory"),
+        ("web:dir", "{local_dir}/file/.", "is a file, but the source is a directory"),
         ("web:file", "{local_dir}/fifo", "a pipe, a socket or a device has this name already"),
         ("web:loop", "{local_dir}", "ymbolic links"),
     ],
