@@ -92,6 +92,7 @@ def find_resumption(argv: Sequence[str]) -> Resumption | None:
         return None
     has_resume = set(agent.resume) <= set(argv)
     names = {it.partition("=")[0] for it in argv if not (has_resume and it in agent.resume)}
+    names |= {it[:2] for it in argv}  # a short option can have its value attached, as in -ia.png
     if names & set(agent.obstacles):
         return None
     return Resumption(agent, [*argv, *(() if has_resume else agent.resume), "--", CONTINUE])

@@ -57,6 +57,11 @@ def test_a_command_that_would_go_on_differently_is_not_continued(command: str) -
     assert find_resumption(command.split()) is None
 
 
+@pytest.mark.parametrize("command", ["claude -p -r12", "claude -p -wtree", "codex exec -ia.png"])
+def test_an_option_is_an_obstacle_also_with_an_attached_value(command: str) -> None:
+    assert find_resumption(command.split()) is None
+
+
 async def _run(entries: list[tuple[int, str]], *, resumable: str = "true", losses: int = 1) -> Any:
     """Lose an agent whose last two requests were at the seconds 10 and 20. Return its runs."""
     runs = []
