@@ -14,14 +14,15 @@ from prism_control.api.login.config import LoginConfig
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
 )  # fmt: skip
-_KEY_TYPES: Final = frozenset({"RSA", "EC", "OKP"})
+#: A tuple, because a malformed type such as a list cannot be looked up in a set.
+_KEY_TYPES: Final = ("RSA", "EC", "OKP")
 _REQUIRED_CLAIMS: Final = ("iss", "sub", "aud", "exp", "iat")
 #: Allowed clock skew between the provider and this node.
 _LEEWAY_S: Final = 60
 #: After this time, the keys are fetched again, so that a withdrawn key is not accepted for longer.
 _KEYS_VALID_S: Final = 3600
-#: Minimum interval between fetches for an unknown key. Such a key can be new, but anybody can name
-#: unknown keys, so the fetches are rate-limited.
+#: An unknown key can be new. It causes a fetch only if the keys are older than this, so that a
+#: provider that signs with an unpublished key does not get a request for each login.
 _REFRESH_INTERVAL_S: Final = 10
 #: Providers have two or three keys.
 _KEYS_MAX: Final = 50
@@ -85,7 +86,7 @@ def _read_keys(key_set: dict[str, Any]) -> list[jwt.PyJWK]:
         for algorithm in ALGORITHMS[:6] if is_general else (None,):
             try:
                 keys.append(jwt.PyJWK.from_dict(value, algorithm))
-            except (jwt.PyJWTError, ValueError, TypeError, KeyError):
+            except (jwt.PyJWTError, ValueError, TypeError, KeyError, NotImplementedError):
                 continue
     return [key for key in keys if key.algorithm_name in ALGORITHMS]
 

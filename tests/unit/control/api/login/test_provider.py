@@ -130,6 +130,17 @@ async def test_keys_that_cannot_sign_tokens_are_ignored() -> None:
         await KeySet(fetch).find("1", "HS256")
 
 
+@pytest.mark.parametrize("malformed", [{"kty": []}, {"kty": "RSA", "alg": "none"}])
+async def test_a_malformed_key_does_not_hide_the_others(
+    idp: IdentityProvider, client: Provider, malformed: dict[str, Any]
+) -> None:
+    async def fetch() -> dict[str, Any]:
+        return {"keys": [malformed, *idp.answer("/realm/keys", {}, {})[1]["keys"]]}
+
+    claims = await verify(idp.sign("n"), KeySet(fetch), client.config, "n")
+    assert claims["email"] == "alice@example.org"
+
+
 async def test_a_login_belongs_to_who_has_begun_it(idp: IdentityProvider, client: Provider) -> None:
     url = await client.make_url("http://127.0.0.1:1/callback", "state", "challenge")
     target = idp.login(url)
