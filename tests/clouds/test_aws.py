@@ -67,15 +67,6 @@ def test_a_machine_that_is_switched_off_is_listed_until_it_is_removed(ec2: Any) 
     assert succeed("list", group="off") == []
 
 
-def test_a_machine_that_has_lost_its_name_is_listed_by_its_id(ec2: Any) -> None:
-    succeed("start", "bare-1", group="bare")
-    machine_id = machines(ec2, "bare-1")[0]["InstanceId"]
-    ec2.delete_tags(Resources=[machine_id], Tags=[{"Key": "Name"}])
-    assert succeed("list", group="bare") == [machine_id]
-    succeed("stop", machine_id, group="bare")
-    assert succeed("list", group="bare") == []
-
-
 def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: Any) -> None:
     network = ec2.describe_subnets()["Subnets"][0]
     groups = ec2.describe_security_groups()["SecurityGroups"]

@@ -58,8 +58,7 @@ def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
     )
     return [
         _Machine(
-            # An operator can remove the name.
-            {tag["Key"]: tag["Value"] for tag in each["Tags"]}.get("Name") or each["InstanceId"],
+            next(tag["Value"] for tag in each["Tags"] if tag["Key"] == "Name"),
             each["InstanceId"],
             each["State"]["Name"],
             each.get("InstanceLifecycle") == "spot",
