@@ -250,7 +250,7 @@ def test_a_running_client_learns_of_new_members_and_a_removed_one_loses_its_toke
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    for module in ("members", "aio.connection"):
+    for module in ("members", "aio.routing"):
         monkeypatch.setattr(f"prism_client.{module}.ASK_INTERVAL_S", 0.2)
     with Cluster(tmp_path, 1, OWN_TLS) as made:
         (first,) = made.nodes

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from prism_client import ClusterFaultError
+from prism_client.aio.sandbox import reference_of
 from prism_client.integrations.faults import FaultLatch
 from tests import needs
 from tests.rigs.node_loss import run_lab
@@ -22,7 +23,7 @@ async def test_a_probe_finds_that_a_reboot_has_ended_the_processes(
         await stopped.stop()
         latch = FaultLatch()
         for each in (running, stopped, without_programs):
-            await latch.probe(each.exec)
+            await latch.probe(reference_of(each))
         latch.check()
         await lab.kill_node()
         await lab.agents["one"].start()

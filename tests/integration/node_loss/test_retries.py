@@ -7,13 +7,14 @@ import asyncio
 import tarfile
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncSandbox, SandboxRestoredError
+from prism_client import AsyncExec, AsyncSandbox, SandboxRestoredError
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.sandbox import reference_of
 from prism_client.aio.streams.requests import RequestStream
@@ -85,8 +86,14 @@ async def _a_cancelled_cleanup_leaves_the_report(lab: Lab, fault: Fault) -> None
     await sandbox.exec(_SERVER)
     process = await sandbox.start_exec("cat", stdin=True)
     await fault()
+    start = commands.start
+
+    # The other cases run at the same time.
+    async def start_or_reuse(target: SandboxRef, *arguments: Any, **options: Any) -> AsyncExec:
+        return process if target.id == sandbox.id else await start(target, *arguments, **options)
+
     with (
-        patch.object(commands, "start", AsyncMock(return_value=process)),
+        patch.object(commands, "start", start_or_reuse),
         patch.object(process, "_end_block", side_effect=asyncio.CancelledError),
         pytest.raises(asyncio.CancelledError),
     ):
