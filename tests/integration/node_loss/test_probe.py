@@ -27,6 +27,6 @@ async def test_a_probe_finds_that_a_reboot_has_ended_the_processes(
         latch.check()
         await lab.kill_node()
         await lab.agents["one"].start()
-        await latch.probe(running.exec)
+        await latch.probe(reference_of(running))
         with pytest.raises(ClusterFaultError, match=r"PROCESS_LOST|NODE_LOST"):
             latch.check()
