@@ -283,3 +283,15 @@ async def test_a_service_stays_hardened_after_a_stop_a_restore_and_in_a_fork(
         for each in (app, fork):
             assert (await each.exec(script)).stdout == expected
         await fork.delete()
+
+
+@needs.root
+async def test_a_new_working_directory_belongs_to_the_user_of_its_service(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "services: {app: {image: host, user: nobody, working_dir: /srv/new/work, mem_limit: 64m}}"
+    )
+    async with prism.compose(tmp_path) as services:
+        owners = await services["app"].exec("stat -c %U /srv/new /srv/new/work", check=True)
+    assert owners.stdout.split() == ["root", "nobody"]

@@ -52,9 +52,12 @@ async def make_working_directory(sandbox: AsyncSandbox, service: Service) -> Non
     path = posixpath.normpath(service.working_dir)
     if not service.working_dir or await sandbox.files.exists(path):
         return
-    await sandbox.files.make_directory(path)
     if service.user:
+        # Only the parents, because a directory that exists keeps its owner.
+        await sandbox.files.make_directory(posixpath.dirname(path) or ".")
         await _put(sandbox, path, 0o755, service.user, None)
+    else:
+        await sandbox.files.make_directory(path)
 
 
 async def _write(sandbox: AsyncSandbox, file: CopiedFile) -> None:
