@@ -211,10 +211,10 @@ async def test_a_failed_start_keeps_the_buffered_archives(engine: Engine) -> Non
 async def test_a_queued_sandbox_is_renewed_while_another_renewal_hangs(slack: float) -> None:
     connection = Mock(call=_answer)
     engine = Engine(connection, pb.CreateSandboxRequest(), {}, Mock(), lease_s=0.006)
-    (await _create(engine)).box = Mock(reference=Mock(id="sb", call=_hang))
+    (await _create(engine)).box = Mock(reference=Mock(id="sb", connection=Mock(call=_hang)))
     queued = await _create(engine)
     requests = asyncio.Queue[pb.UpdateSandboxRequest]()
-    connection.call = lambda _, request, _timeout_s: requests.put(request)
+    connection.call = lambda _, request: requests.put(request)
     with patch.object(Box, "create", _hang):
         engine.spawn(queued.start())
         try:

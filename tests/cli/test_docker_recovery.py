@@ -32,7 +32,7 @@ async def test_each_signal_arrives_and_only_one_that_stops_a_container_is_sent_a
 ) -> None:
     call = AsyncMock(side_effect=[*refusals * [_NOT_STARTED], None, None])
     async with asyncio.TaskGroup() as tasks:
-        container = _running(Mock(reference=Mock(id="sb", call=call)), tasks)
+        container = _running(Mock(reference=Mock(id="sb", connection=Mock(call=call))), tasks)
         await container.kill(signal)
         container._record_move()  # noqa: SLF001
     assert [it.args[1].signal for it in call.call_args_list] == [signal] * (refusals + count)
@@ -41,7 +41,7 @@ async def test_each_signal_arrives_and_only_one_that_stops_a_container_is_sent_a
 async def test_the_signal_of_a_stop_follows_the_second_start() -> None:
     call = AsyncMock(side_effect=[_NOT_STARTED, None])
     async with asyncio.TaskGroup() as tasks:
-        container = _running(Mock(reference=Mock(id="sb", call=call)), tasks)
+        container = _running(Mock(reference=Mock(id="sb", connection=Mock(call=call))), tasks)
         await container.kill(SIGTERM, may_defer=True)
         assert call.call_count == 1
         container._record_move()  # noqa: SLF001

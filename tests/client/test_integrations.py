@@ -44,7 +44,7 @@ def test_renewals_that_hang_or_fail_delay_no_other_renewal() -> None:
     attempts = []
     renewed = asyncio.Event()
 
-    async def call(_method: object, request: pb.UpdateSandboxRequest, _timeout_s: object) -> None:
+    async def call(_method: object, request: pb.UpdateSandboxRequest) -> None:
         if request.sandbox == "healthy":
             attempts.append(request)
             if len(attempts) == 1:

@@ -228,7 +228,7 @@ async def test_a_pause_during_an_upgrade_gives_the_longest_ttl(
     sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
     sandbox.expire_time.GetCurrentTime()
 
-    def update(_: object, request: pb.UpdateSandboxRequest, __: object) -> pb.Sandbox:
+    def update(_: object, request: pb.UpdateSandboxRequest) -> pb.Sandbox:
         if not request.ttl.seconds:
             raise refusal
         return sandbox
