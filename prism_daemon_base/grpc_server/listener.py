@@ -132,9 +132,6 @@ class Listener:
         del self._opening[task]
         if client := self._unowned.pop(connection, None):
             client.close()
-        if task.cancelled():
-            # uvloop closes the socket, but does not notify the protocol, which may already have
-            # started.
             connection.connection_lost(None)
 
     def _make_capacity(self) -> bool:
@@ -172,3 +169,8 @@ class Listener:
         except OSError as error:
             logger.debug("%s has disconnected: %s", peer, error)
             connection.connection_lost(error)
+        except asyncio.CancelledError:
+            # uvloop has closed the socket, but does not notify the connection, which may already
+            # have started. A write in this turn of the loop would raise an error.
+            connection.connection_lost(None)
+            raise

@@ -70,3 +70,33 @@ async def test_a_stop_closes_a_connection_at_each_stage_of_its_opening(iteration
         assert not clients.anonymous_clients
         with contextlib.suppress(ConnectionResetError):  # if it was never accepted
             assert client.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_nothing_is_written_to_a_connection_whose_opening_a_stop_has_cancelled(iterations):
+    async def stop_while_opening():
+        errors = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        clients = Clients([], 1024)
+        bound = socket.create_server(("127.0.0.1", 0))
+        listener = Listener(bound, clients, None)
+        listener.start()
+
+        async def keep_sending():
+            while True:
+                for connection in list(clients.connections):
+                    connection._http2.ping()  # noqa: SLF001  (any output)
+                    connection._schedule_flush()  # noqa: SLF001  (as a call does)
+                await asyncio.sleep(0)
+
+        async with asyncio.TaskGroup() as tasks:
+            sender = tasks.create_task(keep_sending())
+            with socket.create_connection(bound.getsockname()):
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+                await listener.stop()
+            sender.cancel()
+        await clients.stop(0)
+        return errors
+
+    assert uvloop.run(stop_while_opening()) == []
