@@ -35,6 +35,8 @@ class SaveHandler:
         #: For each save in progress: the memory of the sandbox, and the timeout.
         self._memory_bytes: dict[str, int] = {}
         self._timeouts_s: dict[str, float] = {}
+        #: The timers of the saves that wait for their locks.
+        self._lock_timers: dict[str, asyncio.Timeout] = {}
 
     def save(self, action: Save) -> None:
         """Write the journal record of a sandbox, then save the sandbox."""
@@ -51,9 +53,7 @@ class SaveHandler:
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(self._track_save(sandbox_id, handle.spec.limits.memory_bytes))
             try:
-                async with asyncio.timeout(self._timeouts_s[sandbox_id]):
-                    await stack.enter_async_context(handle.disk)
-                    await stack.enter_async_context(handle.guest_lock)
+                await self._lock(handle, stack)
                 sandbox = state.reconciler.sandboxes.get(sandbox_id)
                 if sandbox is None or sandbox.phase is not Phase.SAVING:
                     return  # it has ended during the wait
@@ -69,14 +69,29 @@ class SaveHandler:
             text = f"its programs could not be saved: {failure}"
             state.perform(state.reconciler.save_failed(sandbox_id, text, is_paused=is_paused))
 
+    async def _lock(self, handle: SandboxHandle, stack: contextlib.AsyncExitStack) -> None:
+        """Take the locks of a sandbox within the timeout of its save."""
+        sandbox_id = handle.record.sandbox_id
+        async with asyncio.timeout(self._timeouts_s[sandbox_id]) as timer:
+            self._lock_timers[sandbox_id] = timer
+            try:
+                await stack.enter_async_context(handle.disk)
+                await stack.enter_async_context(handle.guest_lock)
+            finally:
+                del self._lock_timers[sandbox_id]
+
     @contextlib.contextmanager
     def _track_save(self, sandbox_id: str, memory_bytes: int) -> Iterator[None]:
         """Set the timeout of a save, and extend the timeouts of the other saves in progress.
 
         All saves share the node's disk, and a drain starts many saves at once.
         """
+        more_s = memory_bytes / _BYTES_PER_S
         for other in self._timeouts_s:
-            self._timeouts_s[other] += memory_bytes / _BYTES_PER_S
+            self._timeouts_s[other] += more_s
+        for timer in self._lock_timers.values():
+            if not timer.expired() and (end_s := timer.when()) is not None:
+                timer.reschedule(end_s + more_s)
         self._memory_bytes[sandbox_id] = memory_bytes
         self._timeouts_s[sandbox_id] = SAVE_S + sum(self._memory_bytes.values()) / _BYTES_PER_S
         try:

@@ -1,10 +1,12 @@
 """A node saves the programs of a sandbox, and lets them go on only if the leader says so."""
 
+import asyncio
 import errno
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.agent.v1 import agent_pb2
@@ -140,3 +142,23 @@ async def test_after_a_failed_save_the_sandbox_goes_on(
         report = await tell(node, Desired.SAVED, READY)
         assert report.reason == "PAUSE_FAILED"
         assert text in report.message
+
+
+async def test_a_save_that_waits_for_its_disk_gets_more_time_when_another_one_begins(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(save, "SAVE_S", 0.01)
+    state = Mock()
+    handler = save.SaveHandler(state, Mock(), AsyncMock())
+    disk = asyncio.Lock()
+    async with asyncio.TaskGroup() as group, disk:
+        state.batch.run_after_write = group.create_task
+        for name, memory_bytes in (("small", 0), ("large", 2**40)):
+            handle = Mock(disk=disk, guest_lock=asyncio.Lock())
+            handle.record.sandbox_id = name
+            handle.spec.limits.memory_bytes = memory_bytes
+            state.update_record.return_value = handle
+            handler.save(Mock())
+        await asyncio.sleep(0)  # both begin to wait
+        await asyncio.sleep(2 * save.SAVE_S)
+    state.reconciler.save_failed.assert_not_called()
