@@ -50,6 +50,10 @@ _CHECKPOINTS_MAX: Final = 4
 _PAGES_MAX: Final = 16_384
 #: The errors of a damaged database. SQLite's message can quote damaged bytes, which are not UTF-8.
 _DAMAGE_ERRORS: Final = (sqlite3.DatabaseError, UnicodeDecodeError)
+#: The offset of the write version in the header of the database, and its value for a WAL. SQLite
+#: finds no damage if the version is higher, but refuses all writes.
+_WRITE_VERSION_OFFSET: Final = 18
+_WRITE_VERSION_MAX: Final = b"\x02"
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -83,7 +87,8 @@ class Journal:
         self.synced = 0
         #: Number of transactions at the last attempt to copy them into the database.
         self._copied = 0
-        #: A sync has failed. Nothing counts as synced until the database has all transactions.
+        #: A sync has failed, or records were salvaged. Nothing counts as synced until the database
+        #: has all transactions.
         self._is_untrusted = False
         #: Describes the damage that was found when the database was read; None if there was none.
         self.problem: str | None = None
@@ -322,9 +327,15 @@ class Journal:
         if not self._file.exists() and any(self.path.glob("*")):
             self._loss_marker.touch(0o600)
         self._file.touch(0o600)
+        # Before SQLite opens the file, because closing a descriptor would release its locks.
+        with self._file.open("rb") as file:
+            file.seek(_WRITE_VERSION_OFFSET)
+            is_read_only = file.read(1) > _WRITE_VERSION_MAX
         connection = sqlite3.connect(self._file, check_same_thread=False)
         connection.text_factory = lambda name: name.decode(errors="replace")  # of a damaged record
         try:
+            if is_read_only:
+                raise sqlite3.DatabaseError("its header has an unknown write version")
             for statement in _SETUP:
                 connection.execute(statement)
             connection.execute(_SELECT_ONE, ("",))  # checks the names of the columns
@@ -350,6 +361,7 @@ class Journal:
         connection = self._open_database()
         with connection:
             connection.executemany(_REPLACE, rows)
+        self._is_untrusted = True  # these rows have no other copy now, so a sync is due
         return connection
 
     def _report_damage(self, what: str) -> None:

@@ -92,6 +92,30 @@ def test_a_damaged_page_costs_only_the_sandboxes_on_it(path: Path, page: int) ->
         assert journal.problem is None
 
 
+def test_a_header_that_forbids_writes_costs_no_record(path: Path) -> None:
+    write_many(path, 2)
+    content = bytearray(journal_file(path).read_bytes())
+    content[18] = 3
+    journal_file(path).write_bytes(content)
+    with contextlib.closing(Journal(path)) as journal:
+        journal.save(make_record("sb-new"))
+        assert "the journal was damaged" in journal.problem
+    assert sorted(read_journal(path)[0]) == ["sb-000", "sb-001", "sb-new"]
+
+
+def test_salvaged_records_need_a_sync(path: Path) -> None:
+    write_many(path, 100)
+    with journal_file(path).open("r+b") as file:
+        file.seek(5 * PAGE_BYTES)
+        file.write(b"x" * PAGE_BYTES)
+    with contextlib.closing(Journal(path)) as journal:
+        assert "sb-099" in journal.load()[0]
+        assert journal.needs_sync
+        journal.sync()
+        assert not journal.needs_sync
+        assert b"message-099" in journal_file(path).read_bytes()
+
+
 @pytest.mark.parametrize("content", [b"x" * 10_000, b"SQLite format 3\0" + b"x" * 5000])
 def test_a_file_that_is_no_database_is_replaced(path: Path, content: bytes) -> None:
     (path / "sb-1").mkdir()
