@@ -41,9 +41,11 @@ from prism_agent.runtime.node_files.user_database import OwnerNames, find_user
 from prism_contract.errors import (
     InvalidArgumentError,
     NotServedError,
+    PrismError,
     WrongStateError,
 )
 from prism_contract.names import shorten
+from prism_contract.reasons import has_trait
 from prism_formats.archive.system import system
 from prism_formats.checkpoints import checkpoint
 
@@ -340,7 +342,17 @@ class SandboxFiles:
             absolute_path = self.absolute(target, "target_path")
             directory, name = self._parent(target, "target_path")
             refuse_mount_point(directory, name)
-            system.rename(source_name, name, src_dir_fd=source_directory, dst_dir_fd=directory)
+        try:
+            with translate_os_errors(target, "target_path"):
+                system.rename(source_name, name, src_dir_fd=source_directory, dst_dir_fd=directory)
+        except PrismError as error:
+            with translate_os_errors(source, "source_path"):  # it may have just been removed
+                system.stat(source_name, dir_fd=source_directory, follow_symlinks=False)
+            if has_trait(error.reason, "denied"):  # the kernel does not say for which of the paths
+                error.message = f"cannot move {shorten(source)} to {error.message}"
+                error.field = ""
+            raise
+        with translate_os_errors(target, "target_path"):
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
         return self.info(absolute_path, status, name, directory)
 
@@ -426,23 +438,38 @@ class SandboxFiles:
             path_fd = self._resolve(absolute_path, 0)
         except FileNotFoundError:
             with chosen_by_sandbox():
-                return self._create_link_target(path, os.O_WRONLY | os.O_NOCTTY)
+                created = self._create_link_target(path, os.O_WRONLY | os.O_NOCTTY)
+            if created is not None:
+                return created
+            path_fd = self._resolve(absolute_path, 0)
         status = system.fstat(path_fd)
         if not stat.S_ISREG(status.st_mode):
             raise _not_regular(path, status)
         refuse_memory(path_fd, path)
         return self._reopen(path_fd, os.O_WRONLY | os.O_NOCTTY)
 
-    def _create_link_target(self, path: str, flags: int) -> int:
-        """Create a link's target. Follow links here, since the kernel would not refuse a tmpfs."""
+    def _create_link_target(self, path: str, flags: int) -> int | None:
+        """Create a link's target. Follow links here, since the kernel would not refuse a tmpfs.
+
+        Returns:
+            A descriptor; None if another process has just created the target.
+        """
         flags |= os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         for _ in range(_LINKS_MAX):
             directory, name = self.parent_of_file(path)
             try:
                 return self._track(system.open(name, flags, MODE_NEW, dir_fd=directory))
             except FileExistsError:
+                pass
+            try:
                 target = system.readlink(name, dir_fd=directory)
-                path = posixpath.join(posixpath.dirname(self.absolute(path)), target)
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                if error.errno == errno.EINVAL:  # it is not a link
+                    return None
+                raise
+            path = posixpath.join(posixpath.dirname(self.absolute(path)), target)
         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
 
     def create_temporary(self, directory: int) -> int:

@@ -273,3 +273,44 @@ def test_attributes_that_cannot_be_stored_leave_the_old_content(
     with contextlib.closing(files), pytest.raises(WrongStateError, match="cannot store"):
         PendingFile(files, "/link").finish(0, None, {"a": "b"})
     assert (tmp_path / "old").read_text() == "old"
+
+
+def test_the_target_of_a_dangling_link_may_appear_during_a_write(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("target")
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    parent_of_file = files.parent_of_file
+
+    def create_first(path: str) -> tuple[int, str]:
+        (tmp_path / "target").touch()
+        return parent_of_file(path)
+
+    vars(files)["parent_of_file"] = create_first
+    with contextlib.closing(files):
+        os.write(files.open_old("/link"), b"data")
+    assert (tmp_path / "target").read_text() == "data"
+
+
+@pytest.mark.parametrize(
+    ("code", "field", "text"),
+    [
+        (errno.ENOENT, "source_path", "'/old': no such file"),
+        (errno.EACCES, "", "cannot move '/old' to '/new': permission denied"),
+        (errno.ENOTEMPTY, "target_path", "'/new': the directory is not empty"),
+    ],
+)
+def test_a_failed_move_blames_the_target_only_if_that_is_the_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, field: str, text: str
+) -> None:
+    (tmp_path / "old").touch()
+
+    def fail(*_: object, **_options: object) -> None:
+        if code == errno.ENOENT:
+            (tmp_path / "old").unlink()
+        raise OSError(code, "")
+
+    monkeypatch.setattr(os, "rename", fail)
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    with contextlib.closing(files), pytest.raises((NotFoundError, WrongStateError)) as raised:
+        files.move("/old", "/new")
+    assert raised.value.field == field
+    assert raised.value.message.startswith(text)
