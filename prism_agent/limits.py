@@ -27,6 +27,8 @@ DISK_FULL_WAIT_S: Final = 3.0
 READ_BYTES: Final = 1 * MIB
 #: Running execs in a sandbox. The supervisor's table is larger, because it also has ended execs.
 EXECS_RUNNING_MAX: Final = 256
+#: Further ones for the agent's own execs, such as readiness checks, which must not wait in line.
+EXECS_RESERVED: Final = 8
 #: Ended execs of a sandbox whose output is kept. The oldest are removed first.
 EXECS_KEPT_MAX: Final = 256
 #: Output that all ended execs of a sandbox may keep on disk together.

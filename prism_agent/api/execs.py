@@ -6,7 +6,7 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -25,7 +25,12 @@ from prism_agent.sandboxes.execs.session import make_user_directory, validate_se
 from prism_agent.sandboxes.history.commands import GatedCommand
 from prism_agent.turns import run_for
 from prism_contract import limits
-from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    PrismError,
+    SandboxGoneError,
+    WrongStateError,
+)
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
 from prism_daemon_base.grpc_server.call import ServerCall
 
@@ -169,9 +174,11 @@ class AgentService(PortService):
                 async for response in self._exec_gated(command, start, request_iterator, context):
                     yield response
             return
-        execs = await self._prepare(start, context)
-        with execs.keeping_output(start):
-            exec_ = await execs.start(start)
+        with ExitStack() as held:
+            with ExitStack() as place:
+                execs = await self._prepare(start, context, place)
+                held.enter_context(execs.keeping_output(start))
+                exec_ = await execs.start(start)
             started = _started_response(exec_)
             is_complete = start.inline_result and streams.add_result(exec_, started.started)
             yield started
@@ -186,10 +193,14 @@ class AgentService(PortService):
             async for response in responses:
                 yield response
 
-    async def _prepare(self, start: sandbox_pb2.ExecStart, context: Context) -> ExecManager:
-        """Return the execs of a sandbox, as soon as it can take a command."""
+    async def _prepare(
+        self, start: sandbox_pb2.ExecStart, context: Context, place: ExitStack
+    ) -> ExecManager:
+        """Return the execs of a sandbox as soon as it can take a command, which gets a `place`."""
         if not start.helper:
             await self._sandboxes.wait_for_server(start.sandbox, start.request_id)
+        # The command that frees the place is a step, whose files must be read before this begins.
+        place.enter_context(await self._sandboxes.admit_command(start, context))
         await self._sandboxes.histories.wait_for_files(start.sandbox)
         execs = self._sandboxes.execs(start.sandbox)
         if start.session and (uid := await execs.find_uid(start.user)):
@@ -204,7 +215,8 @@ class AgentService(PortService):
         requests: AsyncIterator[sandbox_pb2.ExecRequest],
         context: Context,
     ) -> AsyncIterator[Any]:
-        exec_ = await command.start(start, partial(self._prepare, start, context))
+        with ExitStack() as place:
+            exec_ = await command.start(start, partial(self._prepare, start, context, place))
         await command.release_start(exec_, start)
         started = _started_response(exec_)
         can_inline = start.inline_result and not start.received.run
@@ -297,7 +309,8 @@ class AgentService(PortService):
         async def send() -> empty_pb2.Empty:
             execs = self._sandboxes.execs(request.sandbox)
             number = _validate_signal(request.signal)
-            execs.signal(execs.get(request.exec_id), number, first_only=request.first_process_only)
+            exec_ = execs.get(request.exec_id)
+            await execs.signal_when_connected(exec_, number, first_only=request.first_process_only)
             return empty_pb2.Empty()
 
         return await self._once(request, send, "kill", request.exec_id, str(request.signal))
@@ -435,8 +448,8 @@ async def _handle_requests(
                 await execs.close_stdin(exec_)
             case "signal":
                 number = _validate_signal(request.signal)
-                if exec_.running:
-                    execs.signal(exec_, number)
+                with suppress(WrongStateError):  # the client is about to get the exit status
+                    await execs.signal_when_connected(exec_, number)
             case "resize":
                 size = _validate_size(request.resize, "resize")
                 execs.resize(exec_, size.rows, size.columns)

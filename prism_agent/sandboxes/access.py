@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Collection, Iterator
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward, port_closed_error
 from prism_agent.guest.ports.open_limits import (
     ACCEPTED,
+    COMMANDS,
     CONNECTIONS,
     FEW_CONNECTIONS,
     FILE_CALLS,
@@ -44,6 +46,7 @@ from prism_contract.errors import (
     DiskFullError,
     NotFoundError,
     NotServedError,
+    QueueFullError,
     SandboxGoneError,
     SandboxSavedError,
     WrongStateError,
@@ -90,6 +93,7 @@ class SandboxAccess:
         self._failed_reads = failed_reads
         self._stopped = stopped
         self._readiness = Readiness(state, failed_reads, self.execs, self._new_forward)
+        self._commands = CallKind(COMMANDS, is_use=False)
         self._file_calls = CallKind(FILE_CALLS, is_use=True)
         self._file_watches = CallKind(FILE_WATCHES, is_use=False)
         self._forwards = CallKind(CONNECTIONS, is_use=True)
@@ -109,6 +113,42 @@ class SandboxAccess:
             WrongStateError: The sandbox is not READY, or its runtime runs nothing.
         """
         return (self._find_ready(sandbox_id) if running else self._find(sandbox_id, None)).execs
+
+    async def admit_command(
+        self, start: sandbox_pb2.ExecStart, context: Context
+    ) -> contextlib.AbstractContextManager[object]:
+        """Wait until a sandbox has room for a command, at most for the command's timeout.
+
+        The caller has the place during a `with` block, and starts the command there. Then the exec
+        keeps the place while it runs. A repeat of a request that has run needs no place.
+
+        Raises:
+            PrismError: As `execs` and `CallKind.admit`.
+        """
+        find = partial(self._find_ready, start.sandbox)
+        execs = find().execs
+        if execs.has_request(start):
+            return contextlib.nullcontext()
+        wait_max_s = start.timeout.ToNanoseconds() / 1e9 or math.inf
+        try:
+            scope = await self._commands.admit(find, context, wait_max_s)
+        except QueueFullError:
+            if execs.has_request(start):  # an earlier copy has got a place during the wait
+                return contextlib.nullcontext()
+            raise
+        except SandboxGoneError:
+            self._refuse_saved(start.sandbox)
+            raise
+        with contextlib.ExitStack() as held:
+            held.enter_context(scope)
+            held.enter_context(scope.handle.execs.starting(start))
+            return held.pop_all()
+
+    def count_command(self, handle: SandboxHandle, has_place: bool) -> None:
+        """Take or free the place of a running exec."""
+        places = self._commands.places
+        change = places.occupy if has_place else places.release
+        change(handle.record.wanted.project, handle.record.sandbox_id)
 
     def moved_s(self, sandbox_id: str) -> float:
         """Return the `Record.moved_s` of a sandbox. Fails like `execs`."""

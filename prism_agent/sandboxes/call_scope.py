@@ -1,4 +1,4 @@
-"""Admits the calls that open something in a sandbox: file calls, watches, connections, listeners.
+"""Admits the calls of a sandbox: commands, file calls, watches, connections and listeners.
 
 A call finds its sandbox, waits for a place, and finds the sandbox again. From then on it has a
 `CallScope`, which gives everything back when the call or the sandbox ends.
@@ -6,6 +6,7 @@ A call finds its sandbox, waits for a place, and finds the sandbox again. From t
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeAlias, TypeVar, cast
 
@@ -84,12 +85,18 @@ class CallKind:
             raise self.places.refusal(*owner)
         return CallScope(handle, self.places, is_use=self._is_use)
 
-    async def admit(self, find: Callable[[], SandboxHandle], context: Context | None) -> CallScope:
+    async def admit(
+        self,
+        find: Callable[[], SandboxHandle],
+        context: Context | None,
+        wait_max_s: float = math.inf,
+    ) -> CallScope:
         """Admit a call as soon as it is its turn.
 
         Args:
             find: Returns the sandbox, or raises an error if its state does not allow the call.
             context: The client's call. Without one, this is like `admit_now`.
+            wait_max_s: A limit for the wait, besides the deadline of the call.
 
         Raises:
             TooManyCallsError: Too many calls wait already.
@@ -108,7 +115,7 @@ class CallKind:
             handle.connections.waiting[turn] = self.places.used.limit
             waiting.callback(handle.connections.waiting.pop, turn)
             waiting.enter_context(handle.execs.activity.in_use())
-            await self.places.wait(*owner, turn, timeout_s, request_bytes)
+            await self.places.wait(*owner, turn, timeout_s, request_bytes, wait_max_s)
         with contextlib.ExitStack() as undo:
             scope = undo.enter_context(CallScope(handle, self.places, is_use=self._is_use))
             _check_again(find)

@@ -199,6 +199,7 @@ class SandboxManager:
             self.secrets,
             partial(self.failed_reads.since, handle),
         )
+        execs.on_place = partial(self.access.count_command, handle)
         execs.link.on_lease = self._leases.share
         execs.since_outage_s = self._state.fence.since_outage_s
         if (history := self.histories.find(handle.record.sandbox_id)) is not None:

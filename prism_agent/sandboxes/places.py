@@ -1,11 +1,12 @@
 """The places for one kind of call on a node, and a fair queue of the calls that wait for one."""
 
 import asyncio
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from prism_agent.guest.ports.open_limits import WAITING_BYTES, OpenCounts, OpenLimit
+from prism_agent.guest.ports.open_limits import UNLIMITED, WAITING_BYTES, OpenCounts, OpenLimit
 from prism_contract.errors import QueueFullError, TooManyCallsError
 from prism_contract.limits import KIB
 
@@ -48,6 +49,10 @@ class Places:
         self.used.add(project, sandbox_id, 1)
         return True
 
+    def occupy(self, project: str, sandbox_id: str) -> None:
+        """Take a place for something that runs already, also beyond the limits."""
+        self.used.add(project, sandbox_id, 1)
+
     def release(self, project: str, sandbox_id: str) -> None:
         """Give a place back, and pass it on to the call whose turn it is."""
         self.used.add(project, sandbox_id, -1)
@@ -70,6 +75,7 @@ class Places:
         turn: asyncio.Future[None],
         timeout_s: float | None,
         request_bytes: int = 0,
+        wait_max_s: float = math.inf,
     ) -> None:
         """Wait for a place, after `take` has found none. After an error, the call has no place.
 
@@ -79,6 +85,7 @@ class Places:
             turn: A new future. An exception in it ends the wait.
             timeout_s: The longest wait; None: as long as the queue of the sandbox moves.
             request_bytes: The size of the request that the call keeps in memory.
+            wait_max_s: Ends the wait earlier, also while the queue moves.
 
         Raises:
             TooManyCallsError: The queue is full.
@@ -96,7 +103,8 @@ class Places:
         try:
             while not turn.done():
                 stalled_s = max(began_s, queue.moved_s) + _STALLED_S
-                left_s = (stalled_s if timeout_s is None else began_s + timeout_s) - clock()
+                end_s = stalled_s if timeout_s is None else began_s + timeout_s
+                left_s = min(end_s, began_s + wait_max_s) - clock()
                 if left_s <= 0:
                     raise self.refusal(project, sandbox_id, clock() - began_s)
                 await asyncio.wait((turn,), timeout=left_s)
@@ -115,8 +123,10 @@ class Places:
         limit = self.used.limit
         text = (
             f"too many {limit.name} are open {self.used.find_shortage(project, sandbox_id)}; a "
-            f"sandbox may have {limit.sandbox_max}, and a node {limit.node_max}"
+            f"sandbox may have {limit.sandbox_max}"
         )
+        if limit.node_max != UNLIMITED:
+            text += f", and a node {limit.node_max}"
         if waited_s:
             text += f". This call has waited for {waited_s:.1f} s, and has not begun"
         return QueueFullError(text, retry_after_s=limit.retry_after_s)

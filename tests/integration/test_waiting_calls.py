@@ -22,6 +22,7 @@ pytestmark = needs.sandboxes
 
 _ONE_PLACE = """
 from prism_agent.sandboxes import access
+access.COMMANDS = access.COMMANDS._replace(sandbox_max=1)
 access.FILE_CALLS = access.FILE_CALLS._replace(sandbox_max=1)
 access.CONNECTIONS = access.CONNECTIONS._replace(sandbox_max=1)
 """
@@ -119,3 +120,40 @@ async def test_a_connection_waits_for_the_end_of_another(cluster: Cluster) -> No
         second = await held(get())
         first.close()
         (await second).close()
+
+
+@pytest.mark.parametrize("on_node_loss", ["lost", "restore"])
+async def test_commands_wait_in_order_and_never_start_without_their_caller(
+    cluster: Cluster, on_node_loss: Any
+) -> None:
+    sandbox = await cluster.prism.create(on_node_loss=on_node_loss)
+    running = await sandbox.start_exec("sleep 600")
+    cancelled = await held(sandbox.exec("echo cancelled >> log"))
+    first = await held(sandbox.exec("echo first >> log"))
+    cancelled.cancel()
+    with pytest.raises(PrismError, match="too many commands") as raised:
+        await sandbox.exec("echo late >> log", timeout=0.5)
+    assert raised.value.reason == "QUEUE_FULL"
+    others = asyncio.gather(*(sandbox.exec("echo other >> log") for _ in range(10)))
+    await running.kill()
+    await asyncio.gather(first, others)
+    assert (await sandbox.exec("cat log")).stdout.split() == ["first", *["other"] * 10]
+
+    await sandbox.start_exec("sleep 600")
+    late = await held(sandbox.exec("touch late"))
+    await sandbox.stop()
+    with pytest.raises(PrismError):
+        await late
+    await sandbox.start()
+    assert (await sandbox.exec("test -e late")).exit_code == 1
+
+
+async def test_a_repeated_request_does_not_wait_for_the_place_of_its_own_command(
+    cluster: Cluster,
+) -> None:
+    sandbox = await cluster.prism.create()
+    start = pb.ExecStart(sandbox=sandbox.id, argv=["sleep", "600"], detach=True, request_id="rq-1")
+    async with api_of(cluster) as api:
+        first = await api.Exec([pb.ExecRequest(start=start)], timeout=30).read()
+        second = await api.Exec([pb.ExecRequest(start=start)], timeout=30).read()
+    assert first.started.exec_id == second.started.exec_id

@@ -1,5 +1,6 @@
-"""Limits open connections, file calls and watches for each sandbox, project and node."""
+"""Limits commands, connections, file calls and watches for each sandbox, project and node."""
 
+import sys
 import threading
 from collections import Counter
 from typing import Final, NamedTuple
@@ -34,6 +35,10 @@ class OpenLimit(NamedTuple):
         return self.node_max * 3 // 4
 
 
+#: The `node_max` of a resource that only each sandbox has a limit for.
+UNLIMITED: Final = sys.maxsize
+#: Commands use the memory and the processes of their own sandbox.
+COMMANDS: Final = OpenLimit("commands", limits.EXECS_RUNNING_MAX, UNLIMITED, 1.0)
 CONNECTIONS: Final = OpenLimit(
     "connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX
 )

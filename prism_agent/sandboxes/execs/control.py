@@ -99,6 +99,17 @@ class ExecControl(NextChange):
         if number == SIGKILL:
             self._overdue.expect_end(exec_, 0)
 
+    async def signal_when_connected(
+        self, exec_: Exec, number: int, *, first_only: bool = False
+    ) -> None:
+        """Like `signal`, but wait while the agent reconnects to the supervisor."""
+        try:
+            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+                await self._wait_for_connection(exec_)
+        except TimeoutError:
+            raise SandboxGoneError("the sandbox's supervisor does not answer") from None
+        self.signal(exec_, number, first_only=first_only)
+
     def _kill(self, exec_: Exec) -> None:
         with contextlib.suppress(SandboxGoneError, WrongStateError):
             self.signal(exec_, SIGKILL)
@@ -113,8 +124,13 @@ class ExecControl(NextChange):
             raise WrongStateError(
                 f"exec {exec_.record.exec_id} has no terminal", reason="NO_TERMINAL"
             )
-        if exec_.running:
-            self.link.send(Message(Request.RESIZE, exec_.record.number, rows, columns))
+        exec_.terminal_size = rows, columns
+        self._send_size(exec_)
+
+    def _send_size(self, exec_: Exec) -> None:
+        """Send the size of a terminal. A reconnect repeats this, because it may have been lost."""
+        if exec_.running and exec_.terminal_size is not None:
+            self.link.send(Message(Request.RESIZE, exec_.record.number, *exec_.terminal_size))
 
     async def write_stdin(self, exec_: Exec, data: bytes, sequence: int = 0) -> None:
         """Write to an exec's stdin, as `ExecInput.write` does."""

@@ -162,6 +162,8 @@ class Exec(NextChange):
         self.readers: dict[object, int] = {}
         #: The window that was last sent to the supervisor.
         self.window = 0
+        #: The rows and columns that a client has last given to its terminal.
+        self.terminal_size: tuple[int, int] | None = None
         #: Allows the exec to overwrite output, some time after the last client left.
         self.overwrite_timer: asyncio.TimerHandle | None = None
         #: Kills an exec with `kill_on_disconnect`, some time after the last client left.

@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from signal import SIGKILL
 from typing import Final
@@ -163,6 +163,23 @@ class ExecManager(ExecTracker):
         start.request_id = start.request_id or generate_id("rq")
         return self._table.keeping_output(start.request_id)
 
+    def has_request(self, start: sandbox_pb2.ExecStart) -> bool:
+        """Return whether an earlier copy of a request has started an exec. Raises like `start`."""
+        return self._table.find_request(start) is not None
+
+    @contextmanager
+    def starting(self, start: sandbox_pb2.ExecStart) -> Iterator[None]:
+        """Let a request's exec use the place of its call during a block, and then take its own."""
+        request_id = start.request_id = start.request_id or generate_id("rq")
+        self._starting[request_id] += 1
+        try:
+            yield
+        finally:
+            if others := self._starting.pop(request_id) - 1:
+                self._starting[request_id] = others
+            if (exec_ := self._table.find_request_id(request_id)) is not None:
+                self._update_place(exec_)
+
     async def start_main(self) -> Exec:
         """Start the command of the sandbox's image as the exec `main`, and return this exec.
 
@@ -188,6 +205,7 @@ class ExecManager(ExecTracker):
             self.link.send(Message(Request.SIGNAL, exec_.record.number, SIGKILL))
         self._meter.forget(exec_)
         self._table.remove(exec_)
+        self._free_place(exec_)
 
     def _image_config(self) -> ImageConfig:
         return self._running.config if self._running is not None else ImageConfig()
@@ -239,11 +257,10 @@ class ExecManager(ExecTracker):
         if self.link.client is None or self._channel is None:
             raise SandboxGoneError("the sandbox ended")
         self._table.prune()
-        if len(running := self._table.running()) >= limits.EXECS_RUNNING_MAX:
-            raise QueueFullError(
-                f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
-                retry_after_s=1.0,
-            )
+        running = self._table.running()
+        if len(running) >= limits.EXECS_RUNNING_MAX + limits.EXECS_RESERVED:
+            text = f"{len(running)} execs already run in this sandbox, the maximum"
+            raise QueueFullError(text, retry_after_s=1.0)
         digest = request_digest(start)
         has_variables = self._remember_variables(start)
         session = None
@@ -292,6 +309,7 @@ class ExecManager(ExecTracker):
             self._drop(exec_)
             raise
         self._overdue.expect_time_limit(exec_)
+        self._update_place(exec_)
         return exec_
 
     def _last_status(self, session: str) -> int | None:

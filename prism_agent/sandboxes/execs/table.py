@@ -123,6 +123,10 @@ class ExecTable:
         """Return the exec with this id, or None."""
         return self._by_id.get(exec_id)
 
+    def find_request_id(self, request_id: str) -> Exec | None:
+        """Return the exec that a request with this id has started, or None."""
+        return self._by_request.get(request_id)
+
     def running(self) -> list[Exec]:
         """Return the running execs."""
         return [exec_ for exec_ in self._open.values() if exec_.running]

@@ -5,6 +5,7 @@ import contextlib
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from signal import SIGKILL
@@ -110,6 +111,12 @@ class ExecTracker(ExecControl):
         self.on_end: Callable[[Exec], None] = lambda _: None
         #: Called instead of `on_end` if the exec has never run.
         self.on_drop: Callable[[Exec], None] = lambda _: None
+        #: Called with True when an exec takes a place for a command, and with False to free it.
+        self.on_place: Callable[[bool], None] = lambda _: None
+        #: The execs that have a place: all running ones whose request is not in `_starting`.
+        self._placed: set[Exec] = set()
+        #: The number of calls that have a place to start a command, by request id.
+        self._starting = Counter[str]()
 
     # ── connecting, and the end of the sandbox ──
 
@@ -215,6 +222,7 @@ class ExecTracker(ExecControl):
         )
         for exec_ in self._table.all():
             self._adopt_exec(exec_)
+            self._update_place(exec_)
             exec_.notify()
             if exec_.record.has_variables and exec_.record.start_time_s < self._created_s:
                 self.variables = None
@@ -235,6 +243,7 @@ class ExecTracker(ExecControl):
                 self._restore_window(exec_)
         elif exec_.record.number in self._reported:
             self._restore_window(exec_)
+            self._send_size(exec_)
             self._cpu.watch(exec_)
             if is_new:
                 self._overdue.expect_time_limit(exec_)
@@ -259,10 +268,25 @@ class ExecTracker(ExecControl):
     def _drop(self, exec_: Exec) -> None:
         """Forget an exec that never ran."""
         self._table.drop(exec_)
+        self._update_place(exec_)
         self._overdue.forget(exec_)
         self._meter.forget(exec_)
         self._cpu.forget(exec_)
         self.on_drop(exec_)
+
+    def _update_place(self, exec_: Exec) -> None:
+        """Take or free the place of an exec, after it has begun, ended or left the table."""
+        runs = exec_.running and self._table.find_number(exec_.record.number) is exec_
+        if not runs or exec_.record.request_id in self._starting:
+            self._free_place(exec_)
+        elif exec_ not in self._placed:
+            self._placed.add(exec_)
+            self.on_place(True)
+
+    def _free_place(self, exec_: Exec) -> None:
+        if exec_ in self._placed:
+            self._placed.remove(exec_)
+            self.on_place(False)
 
     def detach(self) -> None:
         """Close the connection to the supervisor. The sandbox and its execs continue."""
@@ -278,6 +302,7 @@ class ExecTracker(ExecControl):
             exec_.input.close()
             self._cancel_timers(exec_)
             self._cpu.forget(exec_)
+            self._free_place(exec_)
 
     def begin_stop(self, reason: str, *, is_evicted: bool = False) -> None:
         """Record that the sandbox is being stopped, and that this ends its execs.
@@ -468,6 +493,7 @@ class ExecTracker(ExecControl):
             self._metrics.cpu_limited_s += run_s if self._cpu.was_at_limit(exec_, run_s) else 0
         self.on_end(exec_)
         self._table.save(exec_)
+        self._free_place(exec_)
 
     # ── looking up ──
 

@@ -95,6 +95,8 @@ class Supervisor:
         self.started: list[int] = []
         #: Exec number and signal of each SIGNAL request.
         self.signals: list[tuple[int, int]] = []
+        #: Rows and columns of each RESIZE request.
+        self.sizes: list[tuple[int, int]] = []
         #: The last window of each exec.
         self.windows: dict[int, int] = {}
         #: The descriptors with which it answers STDIN requests, by exec. CLOSE_STDIN closes them.
@@ -160,6 +162,9 @@ class Supervisor:
                 self.send(Message(Event.UPDATE, message.exec_number, 0, State.RUNNING))
         elif message.kind == Request.SIGNAL:
             self.signals.append((message.exec_number, message.a))
+            self.changed.set()
+        elif message.kind == Request.RESIZE:
+            self.sizes.append((message.a, message.b))
             self.changed.set()
         elif message.kind == Request.LEASE:
             self.leases.append(message.a)

@@ -107,7 +107,8 @@ async def test_a_repeated_call_takes_effect_once_without_a_history(
     sandboxes.histories.gate.return_value = None
     service: Any = Mock(wraps=AgentService)(sandboxes, Mock())  # for mypy, the class is abstract
     record = vars(service)["_record"] = AsyncMock(return_value=sandbox_pb2.FileInfo())
-    effect = sandboxes.execs().signal if method == "KillExec" else record
+    signal = sandboxes.execs().signal_when_connected = AsyncMock()
+    effect = signal if method == "KillExec" else record
     kind = getattr(sandbox_pb2, f"{method}Request")
     calls = [("a", "r", 1), ("a", "r", 1), ("b", "r", 2), ("a", "s", 3), ("a", "", 4), ("a", "", 5)]
     for sandbox, request_id, count in calls:

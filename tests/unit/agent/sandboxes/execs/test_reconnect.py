@@ -230,3 +230,62 @@ async def test_the_reason_of_an_earlier_stop_does_not_explain_a_later_end(
     await execs.connect(supervisor.running, 0.0)
     execs.mark_ended()
     assert not execs.stop_reason
+
+
+async def test_a_signal_and_a_resize_arrive_after_a_reconnect(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    start = sandbox_pb2.ExecStart(argv=["sh"], terminal={"rows": 24, "columns": 80})
+    exec_ = await execs.start(start)
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    execs.resize(exec_, 30, 90)
+    execs.resize(exec_, 40, 100)
+    supervisor.unreported = 1
+    async with asyncio.TaskGroup() as group:
+        group.create_task(execs.signal_when_connected(exec_, 2))
+        group.create_task(execs.connect(supervisor.running, None))
+        await supervisor.until_accepted(2)
+        supervisor.send(Message(Event.UPDATE, exec_.record.number, 0, State.RUNNING))
+    await supervisor.until(lambda: supervisor.signals == [(exec_.record.number, 2)])
+    assert supervisor.sizes == [(40, 100)]
+
+
+async def test_a_signal_fails_if_the_supervisor_does_not_return(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["sh"]))
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0)
+    with pytest.raises(SandboxGoneError, match="does not answer"):
+        await execs.signal_when_connected(exec_, 2)
+
+
+async def test_an_exec_has_one_place_while_it_runs_also_for_a_restarted_agent(
+    supervisor: Supervisor, execs: ExecManager, tmp_path: Path
+) -> None:
+    changes: list[bool] = []
+    execs.on_place = changes.append
+    await execs.connect(supervisor.running, None)
+    with execs.starting(start := sandbox_pb2.ExecStart(argv=["sh"])):
+        record = (await execs.start(start)).record
+        assert changes == []
+    assert changes == [True]
+    execs.detach()
+    assert changes == [True, False]
+
+    changes.clear()
+    restarted = make_execs(tmp_path)
+    restarted.on_place = changes.append
+    supervisor.unreported = 1
+    async with asyncio.TaskGroup() as group:
+        group.create_task(restarted.connect(supervisor.running, None))
+        await supervisor.until_accepted(2)
+        supervisor.send(Message(Event.UPDATE, record.number, 0, State.RUNNING))
+    assert changes == [True]
+    restarted.discard(restarted.get(record.exec_id))
+    assert changes == [True, False]
+    restarted.detach()
