@@ -4,7 +4,7 @@ import errno
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -14,6 +14,7 @@ def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
     """Yield a new file that replaces `path` if the block succeeds.
 
     Until then it has a unique name, so that two writers do not mix. The umask applies to `mode`.
+    The end of the block waits for the disk, so it must not run on an event loop.
     """
     # Without these checks, root could replace /dev/stdout or /dev/null.
     if path.exists() and not path.is_file():
@@ -35,3 +36,18 @@ def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
         temporary_path.replace(path)
     finally:
         temporary_path.unlink(missing_ok=True)
+    _sync_directory(path.parent)
+
+
+def _sync_directory(path: Path) -> None:
+    """Make a new name survive a power loss, where that is possible."""
+    # Windows opens no directory, and other systems only a readable one.
+    with suppress(PermissionError):
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EBADF):  # such as on SMB
+                raise
+        finally:
+            os.close(descriptor)

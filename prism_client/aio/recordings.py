@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -56,12 +55,12 @@ class AsyncRecordings:
             NotFoundError: There is no recording with this name.
             WrongStateError: A part of the recording cannot be read now.
         """
-        # Not opened in a thread, where a cancellation would leave the file open.
-        with write_atomically(Path(path), 0o666) as file:
+        with ExitStack() as stack:
+            # Not opened in a thread, where a cancellation would leave the file open.
+            file = stack.enter_context(write_atomically(Path(path), 0o666))
             async for data in export_recording(self._connection, name):
                 await run_in_thread(file.write, data)
-            # So that the end of the block does not hold up the event loop.
-            await run_in_thread(os.fsync, file.fileno())
+            await run_in_thread(stack.close)  # waits for the disk
 
     async def import_(self, path: str | Path, name: str) -> RecordingInfo:
         """Create a recording from a file that `export` has written.
