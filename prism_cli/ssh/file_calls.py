@@ -14,7 +14,7 @@ from prism_client.aio.operations import commands, files
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.streams.archives import read_ahead
-from prism_client.aio.streams.requests import RequestStream
+from prism_client.aio.streams.requests import Upload
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.reasons import has_trait
@@ -74,7 +74,7 @@ class FileCalls:
         """Yield the contents of a file from an offset on. The next part is read ahead."""
         return read_ahead(files.read_stream(self._sandbox, path, user=self._user, offset=offset))
 
-    async def open_write(self, first: pb.WriteFileRequest) -> RequestStream:
+    async def open_write(self, first: pb.WriteFileRequest) -> Upload:
         """Return a new call that writes a file."""
         first.user = self._user
         return await files.open_write(self._sandbox, first)

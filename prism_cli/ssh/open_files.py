@@ -8,7 +8,7 @@ import asyncssh
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.file_calls import FileCalls, as_sftp_errors
-from prism_client.aio.streams.requests import RequestStream
+from prism_client.aio.streams.requests import Upload
 from prism_contract.limits import CHUNK_BYTES_MAX
 
 _ZEROS: Final = bytes(CHUNK_BYTES_MAX)
@@ -58,7 +58,7 @@ class FileWriter:
         self._set_size = 0
         self._buffer = bytearray()
         self._sent = 0
-        self._stream: RequestStream | None = None
+        self._stream: Upload | None = None
 
     @property
     def position(self) -> int:
@@ -108,7 +108,7 @@ class FileWriter:
             await self._fill(self.size)
             await self._send(is_last=True)
         assert self._stream is not None  # noqa: S101
-        with as_sftp_errors():
+        with self._remember_failure(), as_sftp_errors():
             info = await self._stream.finish()
         self.is_changed = False
         self._old_size = self._sent

@@ -12,9 +12,12 @@ from asyncssh.packet import Byte, String, UInt32
 from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.ssh.file_calls import FileCalls
 from prism_cli.ssh.open_files import FileReader, FileWriter
 from prism_cli.ssh.session import CommandSession
 from prism_cli.ssh.sftp import SandboxFiles, open_files
+from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.streams import requests
 
 #: The flags with which scp opens its target.
 _CREATE: Final = asyncssh.FXF_WRITE | asyncssh.FXF_CREAT
@@ -494,3 +497,14 @@ async def test_the_old_protocol_of_scp_keeps_the_mode_of_a_new_file(
     session.eof_received()
     await channel.get_connection().create_task.call_args.args[0]
     assert calls.requests[0].mode == mode
+
+
+async def test_an_upload_that_stalls_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = Mock(finish=asyncio.Event().wait)
+    monkeypatch.setattr(requests.RequestStream, "open", AsyncMock(return_value=stream))
+    monkeypatch.setattr(requests, "wait_for_steps", AsyncMock(return_value=False))
+    sandbox = SandboxRef(Mock(sandbox_timeout_s=0.01), "sb-1")
+    writer = FileWriter(FileCalls(sandbox, ""), "/file", 0o644, 0)
+    for _ in range(2):
+        with pytest.raises(asyncssh.SFTPFailure, match="no data was transferred"):
+            await asyncio.wait_for(writer.close(), 30)

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from typing import TYPE_CHECKING, Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -13,7 +13,7 @@ from prism_client.aio.connection import Reconnection
 from prism_client.aio.links import Stubs
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.downloads import download
-from prism_client.aio.streams.requests import RequestStream, Upload
+from prism_client.aio.streams.requests import Upload
 from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError, check_size
 from prism_contract.errors import NotFoundError, PrismError
@@ -185,10 +185,7 @@ async def write_stream(
     sandbox: SandboxRef, first: pb.WriteFileRequest, chunks: AsyncIterable[bytes]
 ) -> pb.FileInfo:
     """Write a file from a stream, without a retry. `first` has its path and settings."""
-    first.sandbox = sandbox.id
-    with Upload(sandbox.connection, sandbox.id) as upload:
-        with sandbox.checking_recoveries():
-            await upload.open(_write_file, first)
+    with await open_write(sandbox, first) as upload:
         async for chunk in chunks:
             if not await _send(upload, chunk):
                 break
@@ -196,11 +193,14 @@ async def write_stream(
         return written
 
 
-async def open_write(sandbox: SandboxRef, first: pb.WriteFileRequest) -> RequestStream:
+async def open_write(sandbox: SandboxRef, first: pb.WriteFileRequest) -> Upload:
     """Begin a call that writes a file. The file appears when the call is finished."""
     first.sandbox = sandbox.id
-    with sandbox.checking_recoveries():
-        return await RequestStream.open(sandbox.connection, _write_file, first)
+    with ExitStack() as on_error, sandbox.checking_recoveries():
+        upload = on_error.enter_context(Upload(sandbox.connection, sandbox.id))
+        await upload.open(_write_file, first)
+        on_error.pop_all()
+    return upload
 
 
 def _write_file(stubs: Stubs) -> Any:

@@ -245,6 +245,10 @@ class Upload:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.cancel()
+
+    def cancel(self) -> None:
+        """Cancel the call, unless it has ended."""
         if self._stream is not None:
             self._stream.cancel()
 
