@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any
 
 import grpc
@@ -44,7 +44,7 @@ class FileEventStream:
             except (RemoteError, UnreachableError) as error:
                 if self._closed.is_set():
                     return None
-                await self._reconnection.wait(error)
+                await self._unless_closed(self._reconnection.wait(error))
         if response is grpc.aio.EOF:
             return None
         self._reconnection.reset()
@@ -58,7 +58,9 @@ class FileEventStream:
         if self._closed.is_set():
             return grpc.aio.EOF
         if self._call is None:
-            link = await self._connection.route(self._request)
+            routing = self._connection.route(self._request)
+            # Only a watch that has been active can be closed by another task.
+            link = await (self._unless_closed(routing) if self._was_active else routing)
             if self._closed.is_set():
                 return grpc.aio.EOF
             stub: Any = link.stubs.sandboxes
@@ -82,6 +84,19 @@ class FileEventStream:
             raise error from None
         self._reading = None
         return response
+
+    async def _unless_closed(self, step: Coroutine[Any, Any, Any]) -> Any:
+        """Return the result of a step of a reconnection; None as soon as the watch is closed."""
+        loop = asyncio.get_running_loop()
+        work = loop.create_task(step)
+        tasks = (work, loop.create_task(self._closed.wait()))
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return None if self._closed.is_set() else work.result()
 
     async def close(self) -> None:
         """End the call. A `receive` in another task returns None."""
