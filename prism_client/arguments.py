@@ -147,7 +147,7 @@ def to_bytes(name: str, size: int | str | None) -> int:
     """Return a size such as "2Gi" in bytes; 0 for None.
 
     Raises:
-        InvalidArgumentError: The text is not a size.
+        InvalidArgumentError: The text is not a size, or the number has more than 63 bits.
         TypeError: The size is neither a whole number nor text. The message names the argument
             `name`.
     """
@@ -155,6 +155,8 @@ def to_bytes(name: str, size: int | str | None) -> int:
         return parse_named(name, parse_bytes, size)
     if not isinstance(size, Integral | None):
         raise TypeError(f'{name}: {size!r} must be a number of bytes, or text such as "512Mi"')
+    if size and abs(size) >= 2**63:  # protobuf's error would name no argument
+        raise InvalidArgumentError(f"{name}: out of range: use less than 8Ei", field=name)
     return size or 0
 
 

@@ -39,6 +39,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.operations.batches import split_into_chunks
 from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.results import ExecTimeoutError, Result, check_cluster_faults
+from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import READY, wait_until
 from prism_client.config import ClientConfig
 from prism_client.ports import WAKE
@@ -548,3 +549,9 @@ def test_a_name_that_only_begins_several_other_names_is_not_found(fake: FakePris
     fake.fail("GetSandbox", errors.AmbiguousError("'web' is the prefix of more than one sandbox"))
     with Prism(fake.address) as prism, pytest.raises(NotFoundError, match="no sandbox 'web'"):
         prism.connect("web")
+
+
+@pytest.mark.parametrize("size", [2**63, -(2**64)])
+async def test_a_huge_size_of_a_volume_is_an_invalid_argument(size: int) -> None:
+    with pytest.raises(InvalidArgumentError, match="size: out of range"):
+        await AsyncVolumes(Mock()).create("data", size=size)
