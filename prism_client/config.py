@@ -64,6 +64,7 @@ class ClientConfig:
         sandbox_wait_s: Timeout for a call on a sandbox, if that is longer than `timeout_s`.
         gateway: URL of the HTTP gateway, for the URLs of ports.
         hides_addresses: Errors name no address, because a gateway passes them on to its clients.
+        has_gateway: The user has named a gateway, which may be the default one.
     """
 
     addresses: tuple[str, ...] = _LOCAL_CLUSTER
@@ -79,6 +80,7 @@ class ClientConfig:
     sandbox_wait_s: float = 0.0
     gateway: str = DEFAULT_GATEWAY
     hides_addresses: bool = False
+    has_gateway: bool = False
 
     def describe(self, address: str) -> str:
         """Return how error messages name the control node at an address."""
@@ -157,6 +159,7 @@ def load_config(
         chosen = login.token
         addresses = tuple(allowed)
         members = tuple(login.members)
+    gateway = os.environ.get("PRISM_GATEWAY") or _text_of(context, "gateway")
     return ClientConfig(
         addresses,
         source,
@@ -169,7 +172,8 @@ def load_config(
         timeout_s=TIMEOUT_S_DEFAULT if timeout_s is None else timeout_s,
         sandbox_wait_s=SANDBOX_WAIT_S if timeout_s is None else 0.0,
         connect_timeout_s=CONNECT_TIMEOUT_S_DEFAULT if timeout_s is None else timeout_s,
-        gateway=os.environ.get("PRISM_GATEWAY") or _text_of(context, "gateway") or DEFAULT_GATEWAY,
+        gateway=gateway or DEFAULT_GATEWAY,
+        has_gateway=bool(gateway),
     )
 
 

@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import PrismError, Usage
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
-from prism_client.config import DEFAULT_GATEWAY, ClientConfig
+from prism_client.config import DEFAULT_GATEWAY, ClientConfig, load_config
 from prism_client.integrations.mcp import create_server, expose_at_gateway, stdio
 from prism_client.integrations.mcp.output import PAGE_BYTES, Page, describe
 from prism_client.integrations.mcp.server import MCPServer
@@ -189,7 +189,7 @@ async def test_a_port_gets_a_new_url_after_a_stop_has_ended_its_forward(
 ) -> None:
     gone = PrismError("the sandbox has stopped", reason="SANDBOX_GONE")
     monkeypatch.setattr(PortForwarder, "connect", AsyncMock(side_effect=gone))
-    arguments = Mock(config=Mock(gateway=DEFAULT_GATEWAY)), pb.Sandbox(id="sb-1"), 80
+    arguments = Mock(config=ClientConfig()), pb.Sandbox(id="sb-1"), 80
     async with vars(stdio)["_exposed_ports"]() as expose, asyncio.timeout(20):
         first = await expose(*arguments)
         assert await expose(*arguments) == first
@@ -197,3 +197,13 @@ async def test_a_port_gets_a_new_url_after_a_stop_has_ended_its_forward(
         while await expose(*arguments) is first:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         writer.close()
+
+
+async def test_a_named_gateway_is_used_also_if_it_is_the_default_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("PRISM_GATEWAY", DEFAULT_GATEWAY)
+    monkeypatch.setattr(stdio, "expose_at_gateway", AsyncMock(return_value="at the gateway"))
+    connection = Mock(config=load_config())
+    async with vars(stdio)["_exposed_ports"]() as expose:
+        assert await expose(connection, pb.Sandbox(id="sb-1"), 80) == "at the gateway"

@@ -49,7 +49,7 @@ async def _exposed_ports() -> AsyncIterator[Expose]:
                     url.set_exception(error)
 
         async def expose(connection: Connection, record: pb.Sandbox, port: int) -> str:
-            if connection.config.gateway != DEFAULT_GATEWAY:
+            if connection.config.has_gateway or connection.config.gateway != DEFAULT_GATEWAY:
                 return await expose_at_gateway(connection, record, port)
             key = record.id, port
             if key not in running or running[key][0].done():
