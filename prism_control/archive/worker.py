@@ -36,6 +36,8 @@ def answer(database: Database, request: Update | Query) -> Reply:
     except PrismError as error:
         return Reply(error=error.message, field=error.field or "")
     except (duckdb.InterruptException, duckdb.OutOfMemoryException):
+        if isinstance(request, Update):
+            return Reply(error="the index of histories has too little memory for an update")
         return Reply(error="the query needs too much time or memory: select fewer histories")
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import duckdb
 import pytest
 from msgspec.structs import replace
 from prism.agent.v1.steps_pb2 import StreamSummary, SummarizeLogResponse
@@ -255,3 +256,8 @@ def test_a_long_key_with_many_quotes_is_refused(tmp_path: Path, method: Any) -> 
     with (database := Database(tmp_path / "index")).connection:
         query = Query(method, request.SerializeToString(), "", NOW_MS, ())
         assert "longer than any field" in answer(database, query).error
+
+
+def test_an_update_without_memory_does_not_blame_a_query() -> None:
+    database = Mock(update=Mock(side_effect=duckdb.OutOfMemoryException()))
+    assert "too little memory for an update" in answer(database, Update()).error
