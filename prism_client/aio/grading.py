@@ -174,8 +174,7 @@ async def take_submission(
         targets = {it.path: reader.links[it.path] for it in new_links if it.path in reader.links}
         is_excluded = partial(_is_excluded, patterns=patterns, known={})
         may_pass = _link_rule(allowed, patterns)
-        has_excluded = partial(_may_contain_excluded, patterns=patterns)
-        links = await choose_links(targets, accepted, task, may_pass, is_excluded, has_excluded)
+        links = await choose_links(targets, accepted, task, may_pass, is_excluded)
     except PrismError as error:
         raise _classify_error(error) from None
     excluded: dict[str, bool] = {}
@@ -230,16 +229,6 @@ def _link_rule(allowed: Collection[str], patterns: Sequence[str]) -> Callable[[s
         )
 
     return may_pass
-
-
-def _may_contain_excluded(directory: str, patterns: Sequence[str]) -> bool:
-    """Return whether a directory matches the part of a pattern before one of its slashes."""
-    return any(
-        _matches(directory, pattern[:end])
-        for pattern in patterns
-        for end in range(1, len(pattern))
-        if pattern[end] == "/"
-    )
 
 
 def _check_links(links: Sequence[pb.Change], chosen: Collection[str]) -> None:

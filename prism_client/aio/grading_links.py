@@ -23,7 +23,6 @@ _LINKS_MAX: Final = 40
 _CALLS_MAX: Final = 1000
 _NAMES_MAX: Final = 200_000
 _LINK: Final = sandbox_pb2.FILE_TYPE_SYMLINK
-_FILE: Final = sandbox_pb2.FILE_TYPE_REGULAR
 _DIRECTORY: Final = sandbox_pb2.FILE_TYPE_DIRECTORY
 
 #: Returns the target of a path whose parent has no links in it; empty if it is no link.
@@ -57,9 +56,7 @@ class TaskLinks:
         self._files = AsyncSnapshotFiles(connection, snapshot)
         self._targets: dict[str, str] = {}
         self._directories = {"/"}
-        #: The regular files that `read` has seen.
-        self.regular_files: set[str] = set()
-        #: Those of them that are executable.
+        #: The executable regular files that `read` has seen.
         self.programs: set[str] = set()
         self._calls = 0
 
@@ -88,10 +85,8 @@ class TaskLinks:
         self._targets[path] = info.link_target
         if info.type == "directory":
             self._directories.add(path)
-        elif info.type == "file":
-            self.regular_files.add(path)
-            if info.mode & 0o111:
-                self.programs.add(path)
+        elif info.type == "file" and info.mode & 0o111:
+            self.programs.add(path)
 
     def with_changes(self, listed: pb.ListChangesResponse) -> ReadLink:
         """Return a `read` that makes no call for paths whose type the changes already show."""
@@ -150,7 +145,6 @@ async def choose_links(
     task: TaskLinks,
     may_pass: Callable[[str], bool],
     is_excluded: Callable[[str], bool],
-    has_excluded: Callable[[str], bool],
 ) -> list[SubmittedLink]:
     """Return the links of a model that lead only to and through paths that it may change.
 
@@ -163,16 +157,11 @@ async def choose_links(
         task: The links of the task.
         may_pass: Returns whether a link may lead to a path.
         is_excluded: Returns whether the caller has excluded a path.
-        has_excluded: Returns whether a directory can have excluded files, to which a link would
-            give another name.
     """
     overwritten = {
         it.path
         for it in accepted
         if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type or it.file_type != _DIRECTORY
-    }
-    written = {
-        it.path for it in accepted if it.file_type == _FILE and it.type != pb.CHANGE_TYPE_REMOVED
     }
     names = 0
 
@@ -192,10 +181,8 @@ async def choose_links(
         route = await _follow(posixpath.dirname(path), target, read)
         if route is None:
             continue
-        end = route[-1]
-        is_program = end in task.programs and not any(map(is_excluded, route))
-        is_file = end in written or (end in task.regular_files and end not in overwritten)
-        if is_program or (all(map(may_pass, route)) and (is_file or not has_excluded(end))):
+        is_program = route[-1] in task.programs and not any(map(is_excluded, route))
+        if is_program or all(map(may_pass, route)):
             links.append(SubmittedLink(path, target, tuple(route)))
     # A route has all the links of the links in it, so one pass is enough.
     dropped = targets.keys() - {it.path for it in links}

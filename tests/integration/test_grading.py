@@ -203,19 +203,6 @@ async def test_a_link_that_a_grader_may_not_get_is_an_error(
         await submit(prism, f"cp /bin/true /outside/fake; ln -s {target} new")
 
 
-async def test_a_link_to_a_directory_above_an_excluded_pattern_is_an_error(
-    prism: AsyncPrism, untouched: str
-) -> None:
-    exclude = ["/repo/src/*/tests"]
-    async with prism.create(snapshot="task") as sandbox:
-        await sandbox.exec("touch c; ln -s a to-a; ln -s c to-c", cwd="/repo/src", check=True)
-        submission = await sandbox.submission("task", ["/repo/src"], exclude=exclude)
-        assert {it.target for it in submission.links} == {"a", "c"}
-        await sandbox.exec("ln -s dir /repo/src/new", check=True)
-        with pytest.raises(SubmissionError, match="/repo/src/new is a link"):
-            await sandbox.submission("task", ["/repo/src"], exclude=exclude)
-
-
 async def test_a_grader_gets_links_to_programs_of_the_task(
     prism: AsyncPrism, untouched: str
 ) -> None:
