@@ -67,6 +67,19 @@ def test_a_machine_that_is_switched_off_is_listed_until_it_is_removed(ec2: Any) 
     assert succeed("list", group="off") == []
 
 
+def test_a_machine_without_a_name_tag_does_not_disturb_its_group(ec2: Any) -> None:
+    succeed("start", "bare-1", "bare-2", group="bare")
+    known, unknown = (machines(ec2, name)[0]["InstanceId"] for name in ("bare-1", "bare-2"))
+    ec2.delete_tags(Resources=[known, unknown], Tags=[{"Key": "Name"}])
+    ec2.delete_tags(Resources=[unknown], Tags=[{"Key": "prism-node"}])
+    succeed("start", "bare-1", "bare-3", group="bare")
+    assert sorted(succeed("list", group="bare")) == ["bare-1", "bare-3"]
+    succeed("stop", "bare-2", "bare-3", group="bare")
+    assert succeed("list", group="bare") == ["bare-1"]
+    [reservation] = ec2.describe_instances(InstanceIds=[unknown])["Reservations"]
+    assert reservation["Instances"][0]["State"]["Name"] == "running"
+
+
 def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: Any) -> None:
     network = ec2.describe_subnets()["Subnets"][0]
     groups = ec2.describe_security_groups()["SecurityGroups"]

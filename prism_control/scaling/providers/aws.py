@@ -25,6 +25,8 @@ _STARTS_MAX: Final = 100
 _PARALLEL_STARTS: Final = 4
 #: A limit of EC2 for one call.
 _STOPS_MAX: Final = 1000
+#: A copy of the tag `Name`. Without it, a machine that loses that tag would seem to be gone.
+_NODE_TAG: Final = "prism-node"
 _ENDED: Final = ("shutting-down", "terminated")
 _NO_CREDENTIALS: Final = "AWS does not accept the credentials of this control node"
 _LIMIT: Final = (
@@ -52,13 +54,16 @@ class _Machine(NamedTuple):
 
 
 def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
-    """Return the machines of the group, including those that ended in the last hour."""
+    """Return the machines of the group, including those that ended in the last hour.
+
+    A machine without a name is left out, so it is never terminated.
+    """
     pages = ec2.get_paginator("describe_instances").paginate(
         Filters=[{"Name": f"tag:{key}", "Values": [value]} for key, value in _tags(given).items()]
     )
     return [
         _Machine(
-            next(tag["Value"] for tag in each["Tags"] if tag["Key"] == "Name"),
+            name,
             each["InstanceId"],
             each["State"]["Name"],
             each.get("InstanceLifecycle") == "spot",
@@ -66,7 +71,13 @@ def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
         for page in pages
         for reservation in page["Reservations"]
         for each in reservation["Instances"]
+        if (name := _name_of(each))
     ]
+
+
+def _name_of(instance: dict[str, Any]) -> str:
+    tags: dict[str, str] = {tag["Key"]: tag["Value"] for tag in instance["Tags"]}
+    return tags.get("Name", "").strip() or tags.get(_NODE_TAG, "")
 
 
 def _tags(given: dict[str, Any]) -> dict[str, str]:
@@ -108,7 +119,7 @@ def _run(ec2: Any, given: dict[str, Any], name: str, ended: int) -> None:
             started, and never starts a second machine for the same client token.
     """
     token = hashlib.sha256(f"{given['cluster']} {name} {ended}".encode()).hexdigest()
-    tags = {"Name": name, **_tags(given)}
+    tags = {"Name": name, _NODE_TAG: name, **_tags(given)}
     try:
         ec2.run_instances(
             **_placement(given["options"]),
