@@ -36,6 +36,7 @@ from prism_control.calls.context import (
     read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import newer_than_call
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.histories import protection, readers
@@ -210,10 +211,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         async def annotate(request: pb.AnnotateHistoryRequest, _left_s: float) -> empty_pb2.Empty:
             found = await self._resolve(await self._owner(context), request.sandbox)
             return await self._change(
-                found, lambda it: AnnotateHistory(it.row.id, *changes, it.archived)
+                request, found, lambda it: AnnotateHistory(it.row.id, *changes, it.archived)
             )
 
-        return await self._api.forwarder.call(request, context, annotate)
+        return await serve_once(self._api, request, context, annotate, empty_pb2.Empty)
 
     async def DeleteHistory(
         self, request: pb.DeleteHistoryRequest, context: Context
@@ -225,8 +226,12 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if caller.retry_age_ms() is None:
             found = await self._resolve(await self._owner(context), request.sandbox)
             request = pb.DeleteHistoryRequest(sandbox=found.row.id, request_id=request.request_id)
-        return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._delete(request, context)
+        return await serve_once(
+            self._api,
+            request,
+            context,
+            lambda request, _left_s: self._delete(request, context),
+            empty_pb2.Empty,
         )
 
     async def _delete(self, request: pb.DeleteHistoryRequest, context: Context) -> empty_pb2.Empty:
@@ -240,16 +245,24 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
                 row, asyncio.get_running_loop().time() + time_left_s(context)
             )
         await self._change(
-            found, lambda it: RemoveHistories((it.row.id,), (it.archived,) if it.archived else ())
+            request,
+            found,
+            lambda it: RemoveHistories((it.row.id,), (it.archived,) if it.archived else ()),
         )
         self._api.memory.has_garbage.set()
         return empty_pb2.Empty()
 
-    async def _change(self, found: Found, make: Callable[[Found], Command]) -> empty_pb2.Empty:
+    async def _change(
+        self,
+        request: pb.AnnotateHistoryRequest | pb.DeleteHistoryRequest,
+        found: Found,
+        make: Callable[[Found], Command],
+    ) -> empty_pb2.Empty:
         """Commit a command for a history, and again if the history has moved to another part."""
         while True:
+            command = once(self._api, request, make(found))
             try:
-                await commit(self._api, command := make(found), len(msgpack.encode(command)))
+                await commit(self._api, command, len(msgpack.encode(command)))
             except NotFoundError:
                 earlier = found
                 found = await self._resolve(found.row.owner, found.row.id)

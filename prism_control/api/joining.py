@@ -18,6 +18,7 @@ from prism_contract.rpc.trust import UntrustedError, fetch_certificates, fingerp
 from prism_contract.tokens import with_fingerprint
 from prism_control.calls.context import ApiContext, commit
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import timestamp
 from prism_control.scaling.authority import NodeAuthority, admission_of
@@ -115,10 +116,12 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                 if caller.is_after_first_attempt(create_s)
             }
             digests = tuple(it.digest for it in rows if not it.member and it.digest not in newer)
-            await commit(self._api, RemoveJoinTokens(digests), 40 * len(digests))
+            await commit(
+                self._api, once(self._api, request, RemoveJoinTokens(digests)), 40 * len(digests)
+            )
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, revoke)
+        return await serve_once(self._api, request, context, revoke, empty_pb2.Empty)
 
     async def JoinAgent(
         self, request: pb.JoinAgentRequest, context: Context

@@ -10,6 +10,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.names import validate_name
 from prism_control.calls.context import ApiContext, commit, latest_machine
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
@@ -69,10 +70,12 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
             # A group with this field was read from the cluster, so its sender knows all settings.
             if not (is_new or request.group.HasField("create_time")):
                 _check_complete(request.group, _find(self._api.machine(), command.group.name))
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return _find(self._api.machine(), command.group.name)
 
-        return await self._api.forwarder.call(request, context, put)
+        return await serve_once(
+            self._api, request, context, put, lambda: _find(self._api.machine(), command.group.name)
+        )
 
     async def GetNodeGroup(self, request: pb.GetNodeGroupRequest, context: Context) -> pb.NodeGroup:
         """Return one node group. The leader serves this: only it knows why moves have failed."""
@@ -109,10 +112,14 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
             for row in self._api.machine().node_groups():
                 if row.name == request.name:
                     check_older_than_call(self._api, f"node group {row.name}", row.create_ms)
-            await commit(self._api, RemoveNodeGroup(request.name), request.ByteSize())
+            await commit(
+                self._api,
+                once(self._api, request, RemoveNodeGroup(request.name)),
+                request.ByteSize(),
+            )
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
 
 def _check_complete(group: pb.NodeGroup, stored: pb.NodeGroup) -> None:

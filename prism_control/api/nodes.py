@@ -22,6 +22,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data.histories.protection import lag_of_node
 from prism_control.encoding.rows import duration, node_proto
@@ -210,10 +211,10 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             if row := self._api.machine().node(request.node):
                 check_older_than_call(self._api, f"node {row.name}", row.create_ms)
             command = commands.RemoveNode(request.node, request.force)
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
     async def DrainNode(
         self, request: node_pb2.DrainNodeRequest, context: Context
@@ -249,12 +250,16 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         validation.check_reference(request.node, "node")
 
         async def propose(_: object, left_s: float) -> node_pb2.Node:
-            result = await commit(self._api, command, 256)
+            result = await commit(self._api, once(self._api, request, command), 256)
             if not isinstance(result, NodeOk):
                 raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
             return self._details(self._api.machine(), result.node)
 
-        return await self._api.forwarder.call(request, context, propose)
+        def current() -> node_pb2.Node:
+            machine = self._api.machine()
+            return self._details(machine, find_node(machine, request.node))
+
+        return await serve_once(self._api, request, context, propose, current)
 
     def _details(self, machine: Machine, row: NodeRow) -> node_pb2.Node:
         """Return one node. Only operators see the data on it, which belongs to all projects."""

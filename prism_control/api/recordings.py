@@ -14,6 +14,7 @@ from prism_control.calls.context import (
     read_project,
 )
 from prism_control.calls.forward import Context
+from prism_control.calls.once import serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.data import records
 from prism_control.data.recordings import (
@@ -74,10 +75,10 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
             check_older_than_call(
                 self._api, f"recording {name}", min(row.create_ms for row in versions)
             )
-            await records.remove_names(self._api, versions)
+            await records.remove_names(self._api, versions, request)
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
 
 def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recording:

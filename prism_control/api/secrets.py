@@ -35,6 +35,7 @@ from prism_control.calls.context import (
     wait_for_members,
 )
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
@@ -92,13 +93,17 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                 )
             await wait_for_members(self._api.cipher.is_ready, left_s)
             size = request.ByteSize()
-            result = await self._api.submit(self._put(name, request), size)
+            result = await self._api.submit(
+                once(self._api, request, self._put(name, request)), size
+            )
             if isinstance(result, Refused):
                 # An earlier attempt of the same call may be committed now, with the same value.
-                await commit(self._api, self._put(name, request), size)
+                await commit(self._api, once(self._api, request, self._put(name, request)), size)
             return _find(self._api.machine(), name)
 
-        return await self._api.forwarder.call(request, context, create)
+        return await serve_once(
+            self._api, request, context, create, lambda: _find(self._api.machine(), name)
+        )
 
     def _put(self, name: str, request: pb.CreateSecretRequest) -> PutSecret:
         """Return the command for a request. Hosts and a header that it leaves out stay as they are.
@@ -159,10 +164,10 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
             await wait_for_pending_deletes(self._api, users, left_s)
             if secret := self._api.machine().secret(command.name):
                 check_older_than_call(self._api, f"secret {request.name}", secret.update_ms)
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
 
 def _find(machine: Machine, name: str) -> pb.Secret:

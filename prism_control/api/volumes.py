@@ -23,6 +23,7 @@ from prism_control.calls.context import (
     read_project,
 )
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.validation import format_size
 from prism_control.calls.waiter import wait_for_pending_deletes
@@ -60,10 +61,12 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         async def create(request: pb.CreateVolumeRequest, left_s: float) -> pb.Volume:
             directory = _network_directory(self._api.machine()) if request.network_storage else ""
             command = CreateVolume(name, volume_id, size_bytes, directory)
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return _find(self._api.machine(), request.name)
 
-        return await self._api.forwarder.call(request, context, create)
+        return await serve_once(
+            self._api, request, context, create, lambda: _find(self._api.machine(), request.name)
+        )
 
     async def GetVolume(self, request: pb.GetVolumeRequest, context: Context) -> pb.Volume:
         """Return one volume."""
@@ -119,10 +122,10 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
             await wait_for_pending_deletes(self._api, machine.sandboxes_with(command.name), left_s)
             if row := self._api.machine().volume(command.name):
                 check_older_than_call(self._api, f"volume {request.name}", row.create_ms)
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
 
 def _network_directory(machine: Machine) -> str:

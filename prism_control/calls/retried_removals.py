@@ -1,6 +1,7 @@
 """Keeps a retried removal by name from removing a later object of that name (docs/adr/0284).
 
-This is for a leader that lacks the first reply: it is new, or the request has no id.
+This is for a retry that `calls.once` cannot recognize: its client sends no id, the control nodes
+are not all upgraded, or the removal has no command in the log.
 """
 
 from typing import Final

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, cast
 
+from google.protobuf.message import Message
 from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.recording.v1 import recording_pb2
@@ -34,6 +35,7 @@ from prism_control.calls.agent_calls import (
     ready_nodes,
 )
 from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.once import once
 from prism_control.state.catalogue import Status
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import IMAGE_LABEL, NodeRow, NodeState
@@ -222,13 +224,18 @@ async def drop_tags(api: ApiContext, rows: Sequence[SavedRow]) -> None:
     await ask_some((node for node in nodes if not labels.isdisjoint(node.labels)), drop)
 
 
-async def remove_names(api: ApiContext, rows: Sequence[SavedRow]) -> None:
+async def remove_names(
+    api: ApiContext, rows: Sequence[SavedRow], request: Message | None = None
+) -> None:
     """Remove the names of objects, and wait briefly until nodes have deleted the unused ones.
+
+    Pass the client's `request` if this completes it; see `once`.
 
     Raises:
         NotFoundError: None of them has its name any more.
     """
-    await commit(api, RemoveNames(tuple(row.reference for row in rows)), 128 * len(rows))
+    command = RemoveNames(tuple(row.reference for row in rows))
+    await commit(api, command if request is None else once(api, request, command), 128 * len(rows))
     api.memory.has_garbage.set()
     catalogue = api.machine().catalogue
     removed = [row.reference for row in rows if row.reference not in catalogue.rows]

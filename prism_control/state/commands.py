@@ -58,6 +58,8 @@ VERSION: Final = 3
 REMOVES_TTL_VERSION: Final = 3
 #: The first command version with `RegisterNode.must_exist`.
 MUST_EXIST_VERSION: Final = 3
+#: The first command version with `Once`.
+ONCE_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -481,6 +483,22 @@ class RaiseVersion(Struct, frozen=True, array_like=True, gc=False, tag=21):
     version: int
 
 
+class Once(Struct, frozen=True, array_like=True, gc=False, tag=190):
+    """Applies a command, and records its request unless it is refused. Needs `ONCE_VERSION`.
+
+    Result: That of the command; Refused if the request is recorded already. Only a `PutToken` is
+    applied again, to replace the secret of the previous attempt.
+
+    Attributes:
+        key: "/PROJECT DIGEST". So these records have limits of their own in the `RequestTable`.
+        fingerprint: Digest of the request.
+    """
+
+    key: str
+    fingerprint: bytes
+    command: Command
+
+
 Command: TypeAlias = (
     CreateSandbox
     | CreateGang
@@ -502,6 +520,7 @@ Command: TypeAlias = (
     | DrainNode
     | RemoveNode
     | MoveSandboxes
+    | Once
     | RaiseVersion
     | SetNodeImages
     | RecordGenerations

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from prism_control.state import (
     archive_commands,
     archive_handlers,
@@ -60,7 +62,9 @@ from prism_control.state.regions import (
     SetRegionUse,
 )
 from prism_control.state.results import (
+    ID_REUSED,
     Created,
+    Done,
     GangOk,
     Ok,
     RefusalKind,
@@ -101,7 +105,7 @@ _KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_
 _KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]
 #: Refusals that are not stored for a request id.
 _TEMPORARY_REFUSALS: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
-#: Commands without a request id. Repeating them is harmless.
+#: Commands without a request id. If a repeat can do harm, they come inside a `Once`.
 _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     commands.AssignSandboxes: placement_handlers.assign,
     commands.ExpireSandboxes: sandbox_handlers.expire,
@@ -204,6 +208,8 @@ def execute(tables: Tables, item: Command) -> Result:
         return catalogue_handlers.finish_save(tables, item.snapshot, create)
     if type(item) in _USER_HANDLERS:
         return _execute_once(tables, item)
+    if isinstance(item, commands.Once):
+        return _execute_and_record(tables, item)
     return _OTHER_HANDLERS[type(item)](tables, item)
 
 
@@ -228,6 +234,32 @@ def _execute_once(tables: Tables, item: Any) -> Ok | Refused:
         "for each request, and repeat an id only with the same contents",
         "request_id",
     )
+
+
+def _execute_and_record(tables: Tables, item: commands.Once) -> Result:
+    """Apply the command of a `Once`, unless an earlier attempt of its request has taken effect."""
+    command = item.command
+    known = tables.requests.rows.get(item.key)
+    if known is not None:
+        if known.fingerprint != item.fingerprint:
+            return ID_REUSED
+        if not isinstance(command, PutToken):
+            return Refused(RefusalKind.WRONG_STATE, "this request has taken effect already")
+        token = tables.tokens.rows.get(command.token.id)
+        if token is None or known.answer != Done(token.digest):
+            return Refused(
+                RefusalKind.WRONG_STATE,
+                f"this request has created the token {command.token.id}, which was then revoked "
+                "or rotated",
+            )
+    result = execute(tables, command)
+    if not isinstance(result, Refused):
+        done = Done(command.token.digest) if isinstance(command, PutToken) else Done()
+        if known is None:
+            tables.requests.add(RequestRow(item.key, item.fingerprint, tables.now_ms, done))
+        else:
+            tables.requests.rows[item.key] = replace(known, answer=done)
+    return result
 
 
 def _create_gang(tables: Tables, item: commands.CreateGang) -> GangOk | Refused:

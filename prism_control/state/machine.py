@@ -115,7 +115,10 @@ class Machine:
         events: list[Event] = []
         tables.events = events
         results = tuple([execute(tables, item) for item in proposal.items])
-        for kind in {*map(type, proposal.items), *map(type, events)} & CHANGED_LIST_BY_TYPE.keys():
+        kinds: set[type] = {*map(type, proposal.items), *map(type, events)}
+        if commands.Once in kinds:
+            kinds.update(type(it.command) for it in proposal.items if isinstance(it, commands.Once))
+        for kind in kinds & CHANGED_LIST_BY_TYPE.keys():
             self.list_changes[CHANGED_LIST_BY_TYPE[kind]] = index
         tables.ring.extend(events)
         tables.compact(_COMPACT_MIN + 2 * (len(events) + len(results)))
@@ -401,6 +404,11 @@ class Machine:
         """Return the first answer to a request of a project; None if it has none."""
         known = find_request(self._tables, request_id, project)
         return None if known is None else known.result
+
+    def recorded_fingerprint(self, key: str) -> bytes | None:
+        """Return the fingerprint of the applied `Once` with this key; None if there is none."""
+        known = self._tables.requests.rows.get(key)
+        return None if known is None else known.fingerprint
 
     @property
     def tokens(self) -> TokenTable:

@@ -75,6 +75,15 @@ class Refused(Struct, frozen=True, array_like=True, gc=False, tag=2):
         return _ERROR_OF[self.kind](self.message, field=self.field, metadata=metadata)
 
 
+#: The refusal of a `Once` whose key belongs to another request.
+ID_REUSED: Final = Refused(
+    RefusalKind.REQUEST_ID_REUSED,
+    "the request_id was used before for another request: use a new id for each request, and "
+    "repeat an id only with the same contents",
+    "request_id",
+)
+
+
 class GangOk(Struct, frozen=True, gc=False):
     """A gang was created. `sandboxes` are their rows, in the order of the request."""
 
@@ -147,6 +156,16 @@ class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):
         )
 
 
+class Done(Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """The stored result of a `Once`.
+
+    Attributes:
+        token_digest: For a new token: the digest of the secret that the last attempt gave it.
+    """
+
+    token_digest: bytes = b""
+
+
 #: The result of a user's command.
 UserResult: TypeAlias = Ok | Refused
 Result: TypeAlias = Ok | Refused | GangOk | NodeOk | ProjectOk | Assigned | Leased | Applied
@@ -156,23 +175,25 @@ class RequestRow(Struct, frozen=True, array_like=True, gc=False):
     """A request id and its first answer.
 
     Attributes:
-        request_id: The request id, after the `request_prefix` of its project.
+        request_id: The request id, after the `request_prefix` of its project; or `Once.key`.
         at_ms: Wall time of the first answer.
     """
 
     request_id: str
     fingerprint: bytes
     at_ms: int
-    answer: Ok | Refused | Created
+    answer: Ok | Refused | Created | Done
 
     @property
     def result(self) -> UserResult:
-        """The first answer."""
+        """The first answer to a command for a sandbox."""
+        if isinstance(self.answer, Done):
+            return ID_REUSED
         return self.answer.ok() if isinstance(self.answer, Created) else self.answer
 
     @property
     def spec(self) -> Spec | None:
-        """The spec in the stored answer; None if the command was refused."""
+        """The spec in the stored answer; None if it has no sandbox."""
         if isinstance(self.answer, Created):
             return self.answer.spec
         return self.answer.sandbox.spec if isinstance(self.answer, Ok) else None

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import grpc.aio
-from cachetools import TTLCache
 from google.protobuf import duration_pb2, empty_pb2
 from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import access_pb2_grpc
@@ -42,21 +41,21 @@ from prism_control.calls.context import (
     require_version,
 )
 from prism_control.calls.forward import Context, forwarded_metadata
+from prism_control.calls.once import has_taken_effect, once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call, newer_than_call
 from prism_control.encoding.rows import timestamp
+from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import (
     PROJECT_TOKENS_MAX,
-    TOKENS_MAX,
     PutToken,
     RemoveToken,
     TokenRow,
 )
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Role
-from prism_daemon_base.reply_cache import KEPT_S
 
 _ROLES: Final = frozenset(map(int, Role))
 #: How long ListTokens waits for the other control nodes.
@@ -94,9 +93,6 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._other_apis = other_apis
         #: The new tokens that wait for their commit, by id. They count for a project's limit.
         self._creating: dict[str, TokenRow] = {}
-        #: By id: the digest of the secret of each token that this member has recently created. It
-        #: is empty if a repeat may have replaced the secret.
-        self._created: TTLCache[str, bytes] = TTLCache(TOKENS_MAX, KEPT_S)
         #: Held while the key for tickets is made, so that no call replaces the key of another.
         self._ticket_key_lock = asyncio.Lock()
 
@@ -128,21 +124,16 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
             key = self._token_id(request)
-            is_repeat = self._has_created(key)
-            if not is_repeat:
+            if not has_taken_effect(self._api, request):
                 self._check_new(request.name, project)
             project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             self._creating[key] = row
-            if is_repeat:
-                self._created[key] = b""
             try:
                 # The first secret is stored nowhere, so a repeat replaces it.
-                response = await self._put(PutToken(row, rotate=is_repeat), secret)
+                return await self._put(once(self._api, request, PutToken(row)), row, secret)
             finally:
                 self._creating.pop(key, None)
-            self._created[key] = row.digest
-            return response
 
         request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, create)
@@ -153,21 +144,6 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         scope = f"{self._api.region()} {me.token_id} {me.project} ".encode()
         digest = hashlib.sha256(scope + request.SerializeToString(deterministic=True))
         return f"tk-{digest.hexdigest()[:20]}"
-
-    def _has_created(self, token_id: str) -> bool:
-        """Return whether an earlier attempt of the current call has created a token.
-
-        Raises:
-            WrongStateError: It has, and another call has revoked or rotated the token since then.
-        """
-        machine = self._api.machine()
-        row = machine.tokens.rows.get(token_id)
-        digest = self._created.get(token_id)
-        if digest is not None and (row is None or digest not in (row.digest, b"")):
-            raise WrongStateError(
-                f"this request has created the token {token_id}, which was then revoked or rotated"
-            )
-        return row is not None and row.create_ms > machine.now_ms - 1000 * KEPT_S
 
     async def RotateToken(
         self, request: pb.RotateTokenRequest, context: Context
@@ -191,7 +167,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             fresh, secret = new_token(
                 row.id, plain_name(row.name), row.role, row.project, row.project_id, valid_ms
             )
-            return await self._put(PutToken(fresh, rotate=True), secret)
+            return await self._put(PutToken(fresh, rotate=True), fresh, secret)
 
         return await self._api.forwarder.call(request, context, rotate)
 
@@ -213,10 +189,12 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
                 if row.project != current_project():
                     raise newer_than_call(f"token {row.name}")
                 check_older_than_call(self._api, f"token {request.token}", row.create_ms)
-            await self._api.submit(RemoveToken(row.id), request.ByteSize())
+            await commit(
+                self._api, once(self._api, request, RemoveToken(row.id)), request.ByteSize()
+            )
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, revoke)
+        return await serve_once(self._api, request, context, revoke, empty_pb2.Empty)
 
     async def EndLogin(self, request: pb.EndLoginRequest, context: Context) -> empty_pb2.Empty:
         """Remove the caller's token, if it comes from a login with the identity provider."""
@@ -334,9 +312,9 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         # If an earlier attempt has stored a key meanwhile, this command is refused.
         await self._api.submit(PutSecret(row, replace=is_lost), 200)
 
-    async def _put(self, command: PutToken, secret: str) -> pb.CreateTokenResponse:
+    async def _put(self, command: Command, row: TokenRow, secret: str) -> pb.CreateTokenResponse:
         await commit(self._api, command, 200)
-        row = self._api.machine().tokens.rows.get(command.token.id, command.token)
+        row = self._api.machine().tokens.rows.get(row.id, row)
         return pb.CreateTokenResponse(token=to_proto(row, 0.0), secret=secret)
 
     def _check_new(self, name: str, project: str) -> None:

@@ -27,6 +27,7 @@ from prism_control.calls.context import (
     wait_for_members,
 )
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
@@ -62,10 +63,12 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
             await wait_for_members(self._api.cipher.is_ready, left_s)
             password = self._api.cipher.encrypt(login_name(login), login.password)
             encrypted = SetRegistryLogin(replace(login, password=password))
-            await commit(self._api, encrypted, request.ByteSize())
+            await commit(self._api, once(self._api, request, encrypted), request.ByteSize())
             return self._find(login.registry, login.project)
 
-        return await self._api.forwarder.call(request, context, store)
+        return await serve_once(
+            self._api, request, context, store, lambda: self._find(login.registry, login.project)
+        )
 
     async def Logout(self, request: image_pb2.LogoutRequest, context: Context) -> empty_pb2.Empty:
         """Remove the credentials for a registry."""
@@ -77,10 +80,10 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
             check_older_than_call(
                 self._api, f"the login for {registry}", login.create_time.ToMilliseconds()
             )
-            await self._api.submit(command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
     async def ListLogins(
         self, request: image_pb2.ListLoginsRequest, context: Context

@@ -39,6 +39,7 @@ from prism_control.calls.context import (
     read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.once import serve_once
 from prism_control.data import records
 from prism_control.data.copies.sources import find_object, unreachable
 from prism_control.data.copies.table import CopyTable
@@ -206,8 +207,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.DeleteImageResponse:
         """Remove an image from one node or from the cluster."""
         request.image = check_image(request.image)
-        return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._remove(request, context)
+        return await serve_once(
+            self._api,
+            request,
+            context,
+            lambda request, _left_s: self._remove(request, context),
+            image_pb2.DeleteImageResponse,
         )
 
     async def _remove(
@@ -260,8 +265,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             raise InvalidArgumentError(
                 f"image: {name} has a digest, which is computed: use NAME:TAG", field="image"
             )
-        return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._commit(request, context)
+        return await serve_once(
+            self._api,
+            request,
+            context,
+            lambda request, _left_s: self._commit(request, context),
+            lambda: self.GetImage(image_pb2.GetImageRequest(image=request.image), context),
         )
 
     async def _commit(

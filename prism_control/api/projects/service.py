@@ -26,6 +26,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.data.quota import stored_amounts
@@ -126,16 +127,23 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         command: projects.CreateProject | projects.UpdateProject,
     ) -> pb.Project:
         async def propose(_: object, left_s: float) -> pb.Project:
-            result = await commit(self._api, command, request.ByteSize())
+            result = await commit(self._api, once(self._api, request, command), request.ByteSize())
             if not isinstance(result, ProjectOk):
                 raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
-            project = _proto(self._api.machine(), result.project)
+            return reply(result.project)
+
+        def current() -> pb.Project:
+            check_project(self._api.machine(), command.name)
+            return reply(self._api.machine().project(command.name) or _DEFAULT)
+
+        def reply(row: projects.ProjectRow) -> pb.Project:
+            project = _proto(self._api.machine(), row)
             project.independent_regions.extend(
                 self._api.machine().regions_with_project_settings(command.name)
             )
             return project
 
-        return await self._api.forwarder.call(request, context, propose)
+        return await serve_once(self._api, request, context, propose, current)
 
     async def DeleteProject(
         self, request: pb.DeleteProjectRequest, context: Context
@@ -162,10 +170,10 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
                 _check_no_data(self._api.machine(), command.name)
             if project := self._api.machine().project(command.name):
                 check_older_than_call(self._api, f"project {project.name}", project.create_ms)
-            await commit(self._api, command, request.ByteSize())
+            await commit(self._api, once(self._api, request, command), request.ByteSize())
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, propose)
+        return await serve_once(self._api, request, context, propose, empty_pb2.Empty)
 
     async def GetProject(self, request: pb.GetProjectRequest, context: Context) -> pb.Project:
         """Return a project with its usage. Only the leader knows the sizes of open logs."""

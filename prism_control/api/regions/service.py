@@ -34,6 +34,7 @@ from prism_contract.rpc.channels import ChannelPool, open_without_client_certifi
 from prism_contract.tokens import split_token
 from prism_control.calls.context import ApiContext, commit, wait_for_members
 from prism_control.calls.forward import Context
+from prism_control.calls.once import once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call
 from prism_control.regions.directory import (
     OwnRegion,
@@ -297,15 +298,15 @@ class RegionServicer(
             check_older_than_call(self._api, f"region {row.name}", row.change_ms)
             gone = replace(row, is_gone=True, change_ms=max(machine.now_ms, row.change_ms + 1))
             if row.cluster_id != self._cluster_id():
-                await commit(self._api, PutRegions((gone,)), 500)
+                await commit(self._api, once(self._api, request, PutRegions((gone,))), 500)
                 return empty_pb2.Empty()
             others = [each for each in machine.regions() if each is not row]
             # A region that does not respond learns of the removal from the other regions.
             await asyncio.gather(*(self._send_row(each, gone) for each in others))
-            await commit(self._api, LeaveRegions(), 50)
+            await commit(self._api, once(self._api, request, LeaveRegions()), 50)
             return empty_pb2.Empty()
 
-        return await self._api.forwarder.call(request, context, remove)
+        return await serve_once(self._api, request, context, remove, empty_pb2.Empty)
 
     async def _send_row(self, region: RegionRow, row: RegionRow) -> None:
         request = pb.ExchangeRegionRequest(regions=encode_regions((row,)))

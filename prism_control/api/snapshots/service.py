@@ -16,6 +16,7 @@ from prism_control.calls.context import (
     read_project,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.once import serve_once
 from prism_control.data import records
 from prism_control.data.copies.regions import OtherRegions
 from prism_control.data.copies.sources import not_found
@@ -133,15 +134,19 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         if parse_step_name(request.name) is not None:
             text = "name: a step cannot be removed alone: see `prismctl history rm`"
             raise InvalidArgumentError(text, field="name")
-        return await self._api.forwarder.call(
-            request, context, lambda request, _left_s: self._delete(request, context)
+        return await serve_once(
+            self._api,
+            request,
+            context,
+            lambda request, _left_s: self._delete(request, context),
+            pb.DeleteSnapshotResponse,
         )
 
     async def _delete(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
         _, owner = await read_project(self._api, context)
-        return await delete_snapshot(self._api, add_owner(owner, SNAPSHOT + request.name))
+        return await delete_snapshot(self._api, owner, request)
 
 
 def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:

@@ -9,6 +9,7 @@ from prism_control.calls.agent_calls import call_agent, call_options
 from prism_control.calls.context import ApiContext, image_owner
 from prism_control.calls.forward import Context
 from prism_control.calls.gate import use_disk
+from prism_control.calls.once import once
 from prism_control.data import records
 from prism_control.data.images.pulls import PullHandler
 from prism_control.data.images.references import agent_of, as_saved
@@ -54,5 +55,7 @@ async def _commit(
             image: image_pb2.Image = await call_agent(call, node.name)
         saved = records.image_row(api, lease, name, image, node)
         saved = await pulls.reuse_identical_image(saved, node, context)
-        await quota.record(FinishSave(lease, (saved,)))
+        save = FinishSave(lease, (saved,))
+        await quota.admit(save, once(api, client_request, save), records.size_of(save))
+        await records.announce(api, save.rows)
     return as_saved(image, saved)

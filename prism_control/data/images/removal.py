@@ -123,7 +123,9 @@ class RemovalHandler:
             await records.drop_tags(api, rows)
             # If the name refers to another image by now, the loop tries again.
             with contextlib.suppress(NotFoundError):
-                await records.remove_names(api, rows)
+                # After a removal by digest, nodes must still remove the images that they pulled.
+                is_complete = not request.image.startswith("sha256:")
+                await records.remove_names(api, rows, request if is_complete else None)
                 return sorted(holder_names)
         return None
 

@@ -76,15 +76,18 @@ def _earlier_result(api: ApiContext, request: pb.CreateSnapshotRequest) -> pb.Sn
     return without_owners(first)
 
 
-async def delete_snapshot(api: ApiContext, name: str) -> pb.DeleteSnapshotResponse:
-    """Remove a name with its owner, or a snapshot that only nodes know."""
+async def delete_snapshot(
+    api: ApiContext, owner: str, request: pb.DeleteSnapshotRequest
+) -> pb.DeleteSnapshotResponse:
+    """Remove the name of an owner's snapshot, or a snapshot that only nodes know."""
+    name = add_owner(owner, SNAPSHOT + request.name)
     machine = api.machine()
     if (row := machine.catalogue.named(name)) is not None:
         check_older_than_call(api, f"snapshot {row.plain_name}", row.create_ms)
         holder_names = [node.name for node in records.holders(machine, row)]
         # A concurrent call may have removed the name already.
         with contextlib.suppress(NotFoundError):
-            await records.remove_names(api, [row])
+            await records.remove_names(api, [row], request)
             return pb.DeleteSnapshotResponse(node_names=holder_names)
     unknown = machine.catalogue.unknown(name)
     if not (nodes := reporting_nodes(machine, {unknown})):

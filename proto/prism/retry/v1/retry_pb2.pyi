@@ -31,13 +31,11 @@ class _RetryClassEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RetryClass
     RETRY_CLASS_KEYED: _RetryClass.ValueType  # 2
     """Repeat the call with the same `request_id`. The method itself recognizes the repeat."""
     RETRY_CLASS_CACHED: _RetryClass.ValueType  # 3
-    """Repeat the call with the same `request_id`. The leader has the first reply in its memory, for
-    up to an hour. Another leader executes the call again.
+    """Repeat the call with the same `request_id`. For up to an hour, the leader answers it without
+    executing it again. docs/failure-contract.md lists the exceptions after a change of the leader.
     """
     RETRY_CLASS_REMOVAL: _RetryClass.ValueType  # 4
-    """As RETRY_CLASS_CACHED, for a removal. Another leader spares an object that is newer than the
-    call. If the repeat finds no object, the call has succeeded.
-    """
+    """As RETRY_CLASS_CACHED, for a removal. If the repeat finds no object, the call has succeeded."""
     RETRY_CLASS_NEVER: _RetryClass.ValueType  # 5
     """Do not repeat the call. Report that its outcome is unknown."""
 
@@ -53,13 +51,11 @@ RETRY_CLASS_SAFE: RetryClass.ValueType  # 1
 RETRY_CLASS_KEYED: RetryClass.ValueType  # 2
 """Repeat the call with the same `request_id`. The method itself recognizes the repeat."""
 RETRY_CLASS_CACHED: RetryClass.ValueType  # 3
-"""Repeat the call with the same `request_id`. The leader has the first reply in its memory, for
-up to an hour. Another leader executes the call again.
+"""Repeat the call with the same `request_id`. For up to an hour, the leader answers it without
+executing it again. docs/failure-contract.md lists the exceptions after a change of the leader.
 """
 RETRY_CLASS_REMOVAL: RetryClass.ValueType  # 4
-"""As RETRY_CLASS_CACHED, for a removal. Another leader spares an object that is newer than the
-call. If the repeat finds no object, the call has succeeded.
-"""
+"""As RETRY_CLASS_CACHED, for a removal. If the repeat finds no object, the call has succeeded."""
 RETRY_CLASS_NEVER: RetryClass.ValueType  # 5
 """Do not repeat the call. Report that its outcome is unknown."""
 Global___RetryClass: _TypeAlias = RetryClass  # noqa: Y015

@@ -15,6 +15,7 @@ import pytest
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
+from prism.image.v1.image_pb2 import Image
 from prism.region.v1.region_pb2 import ExchangeRegionRequest
 from prism.retry.v1 import retry_pb2
 
@@ -43,14 +44,20 @@ from prism_control.api.nodes import NodeServicer
 from prism_control.api.projects.service import ProjectServicer
 from prism_control.api.recordings import RecordingServicer
 from prism_control.api.regions.service import RegionServicer
+from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.volumes import VolumeServicer
 from prism_control.calls.forward import Forwarder
 from prism_control.state import commands
 from prism_control.state.joining import JoinToken, PutJoinToken
+from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.requests import REQUEST_KEPT_MS
+from prism_control.state.results import Refused
+from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
+from prism_control.state.volumes import CreateVolume, RemoveVolume
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.grpc_server.call_guard import set_caller
 from tests.rigs.leader import CALL, Leader
@@ -133,20 +140,21 @@ class Services:
     def __init__(self) -> None:
         self.leader = Leader()
         self.leader.now_ms = time.time_ns() // 1_000_000
+        self.leader.run(commands.RaiseVersion(commands.VERSION))
         self.elect()
 
     def elect(self) -> None:
         """Replace the services with those of a new leader, which has only the replicated state."""
+        snapshot = encode_snapshot(self.leader.machine.snapshot_view())
+        self.leader.machine = Machine.from_snapshot(snapshot)
         self.forwarder = Forwarder(self.leader, ChannelPool())
         api = replace(self.leader.api, forwarder=self.forwarder)
-        histories = HistoryServicer(api)
-        vars(histories)["_resolve"] = AsyncMock(return_value=Mock(row=Mock(id="sb-1")))
         self._all = (
-            self.leader.sandboxes,
-            histories,
+            SandboxServicer(api, self.leader.quota, self.leader.copies),
+            HistoryServicer(api),
             AccessServicer(api, Mock(), Mock(), tuple),
             ClusterServicer(Mock(forwarder=self.forwarder)),
-            ImageServicer(api, Mock(), Mock()),
+            ImageServicer(api, self.leader.quota, self.leader.copies),
             JoinServicer(api, Mock(), AsyncMock(), str),
             NodeGroupServicer(api),
             NodeServicer(api, Mock()),
@@ -251,7 +259,7 @@ FIELDS: dict[str, dict[str, Any]] = {
     "RevokeJoinTokens": {},
     "RevokeToken": {"token": "x"},
     "UncordonNode": {"node": "x"},
-    "UpdateNodeGroup": {"group": {"name": "x", "provider": "p"}},
+    "UpdateNodeGroup": {"group": {"name": "x", "provider": "p", "create_time": {}}},
     "UpdateProject": {"name": "x", "weight": 2},
 }
 
@@ -261,10 +269,17 @@ def _put_token(leader: Leader) -> None:
     leader.run(PutToken(TokenRow(key, "x", 4, "", key.encode())))
 
 
+def _end_history(leader: Leader) -> None:
+    key = f"sb-{len(leader.log)}"
+    leader.run(create(key, name="x", history_ms=3_600_000), after_ms=1)
+    leader.run(commands.DeleteSandbox("", b"", key, force=True))
+
+
 #: Creates the object of a removal.
 OBJECTS: dict[str, Callable[[Leader], object]] = CREATES | {
     "RevokeJoinTokens": lambda it: it.run(PutJoinToken(JoinToken(bytes([len(it.log)])))),
     "RevokeToken": _put_token,
+    "DeleteHistory": _end_history,
 }
 
 
@@ -272,6 +287,7 @@ OBJECTS: dict[str, Callable[[Leader], object]] = CREATES | {
 async def test_a_repeat_gets_the_first_reply_and_is_not_executed(name: str) -> None:
     services = Services()
     _put_token(services.leader)
+    _end_history(services.leader)
     reply = GetMessageClass(METHODS[name].output_type)()
     work = AsyncMock(return_value=reply)
     forward = services.forwarder.call
@@ -296,13 +312,6 @@ async def test_a_repeated_removal_succeeds_and_spares_a_new_object_of_its_name(n
 
     await call(services.serve, _request(name, **FIELDS[name]), recreate)
     assert entries == [len(leader.log)]
-
-
-@pytest.mark.parametrize("name", OBJECTS)
-async def test_a_removal_succeeds_if_a_new_leader_finds_its_object_gone(name: str) -> None:
-    services = Services()
-    OBJECTS[name](services.leader)
-    await call(services.serve, _request(name, **FIELDS[name]), services.elect)
 
 
 async def test_a_repeat_waits_for_the_attempt_that_still_runs() -> None:
@@ -358,17 +367,143 @@ async def test_a_new_leader_spares_the_join_token_that_it_has_made_since_the_fir
     assert left != old
 
 
-async def test_a_new_leader_spares_a_new_token_of_the_same_name() -> None:
+async def test_a_retry_without_an_id_spares_a_new_token_of_the_same_name() -> None:
     services = Services()
     _put_token(services.leader)
 
+    caller.first_attempt_s.set(caller.accept_retry_age("60000"))
+    with pytest.raises(WrongStateError, match="token x was not removed"):
+        await services.serve(_request("RevokeToken", token="x"))
+    assert services.leader.machine.tokens.rows
+
+
+# ── Requests that the log records ────────────────────────────────────────────────────────────────
+
+#: These change the members of Raft or another cluster, which no command does.
+NOT_IN_LOG = {"AddControlNode", "DeleteControlNode", "JoinRegion"}
+RECORDED = [name for name in _named("CACHED", "REMOVAL") if name not in NOT_IN_LOG]
+
+
+def _run_sandbox(leader: Leader) -> None:
+    def commit(_node: str, request: Any) -> Image:
+        return Image(digest="sha256:" + "a" * 64, references=[request.image])
+
+    leader.create_in_state(SandboxState.READY, name="x")
+    leader.agents = {"CommitSandbox": commit, "GetImage": Mock(side_effect=NotFoundError("no"))}
+
+
+#: Creates what the first attempt of a change needs.
+NEEDS = OBJECTS | {
+    "AnnotateHistory": _end_history,
+    "CommitSandbox": _run_sandbox,
+    "CordonNode": CREATES["DeleteNode"],
+    "DrainNode": CREATES["DeleteNode"],
+    "UncordonNode": CREATES["DeleteNode"],
+    "UpdateNodeGroup": CREATES["DeleteNodeGroup"],
+    "UpdateProject": CREATES["DeleteProject"],
+}
+
+
+def _prepare(name: str, monkeypatch: pytest.MonkeyPatch) -> tuple[Services, Any]:
+    """Return a leader on which a request of a method succeeds, and that request."""
+    monkeypatch.setattr("prism_control.data.records.wait_for_report", AsyncMock())
+    services = Services()
+    if name in NEEDS:
+        NEEDS[name](services.leader)
+    return services, _request(name, **FIELDS[name])
+
+
+@pytest.mark.parametrize("name", RECORDED)
+async def test_a_new_leader_does_not_execute_a_repeat(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    services, request = _prepare(name, monkeypatch)
+    entries = []
+
     def recreate() -> None:
         services.elect()
-        _put_token(services.leader)
+        if name in OBJECTS:
+            OBJECTS[name](services.leader)
+        entries.append(len(services.leader.log))
 
-    with pytest.raises(WrongStateError, match="token x was not removed"):
-        await call(services.serve, _request("RevokeToken", token="x"), recreate)
-    assert services.leader.machine.tokens.rows
+    reply = await call(services.serve, request, recreate)
+    assert reply.DESCRIPTOR is METHODS[name].output_type
+    assert entries == [len(services.leader.log)]
+
+
+@pytest.mark.parametrize("name", RECORDED)
+async def test_a_repeat_has_no_effect_if_the_first_attempt_is_committed_just_before_it(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    services, request = _prepare(name, monkeypatch)
+    leader = services.leader
+    repeats_refused = []
+
+    def submit(command: commands.Command, _size: int) -> object:
+        if isinstance(command, commands.Once):
+            leader.run(command)
+            if name in OBJECTS:
+                OBJECTS[name](leader)
+            repeats_refused.append(isinstance(result := leader.run_one(command), Refused))
+            return result
+        return leader.run_one(command)
+
+    monkeypatch.setattr(leader.api.submit, "side_effect", submit)
+    await call(services.serve, request, None)
+    assert set(repeats_refused) == {True}
+
+
+async def test_a_repeated_create_does_not_bring_back_a_removed_object() -> None:
+    services = Services()
+
+    def remove() -> None:
+        services.elect()
+        services.leader.run(RemoveVolume("x"))
+
+    with pytest.raises(WrongStateError, match="has taken effect"):
+        await call(services.serve, _request("CreateVolume", name="x"), remove)
+    assert not services.leader.machine.volumes()
+
+
+async def test_a_record_belongs_to_one_request_of_one_caller_and_expires() -> None:
+    services = Services()
+
+    async def create_volume(name: str) -> None:
+        services.elect()
+        await services.serve(_request("CreateVolume", name=name, request_id="r"))
+
+    await create_volume("a")
+    with pytest.raises(RequestIdReusedError):
+        await create_volume("b")
+    caller.identity.set(caller.Caller(token_id="tk-1"))
+    await create_volume("b")
+    services.leader.run(after_ms=REQUEST_KEPT_MS)
+    await create_volume("c")
+    assert [row.name for row in services.leader.machine.volumes()] == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(("name", "field"), [("CreateSecret", "value"), ("Login", "password")])
+async def test_a_record_does_not_depend_on_a_secret(name: str, field: str) -> None:
+    records = set()
+    for secret in ("one", "two"):
+        services = Services()
+        await services.serve(_request(name, request_id="r", **FIELDS[name] | {field: secret}))
+        (row,) = services.leader.machine.snapshot_view().requests
+        records.add((row.request_id, row.fingerprint, row.answer))
+    assert len(records) == 1
+
+
+async def test_a_new_token_changes_the_list_of_tokens() -> None:
+    services = Services()
+    await services.serve(_request("CreateToken", name="x", role="ROLE_OPERATOR"))
+    assert "tokens" in services.leader.machine.list_changes
+
+
+async def test_older_members_get_only_commands_that_they_know() -> None:
+    leader = Leader()
+    leader.run(commands.RaiseVersion(commands.ONCE_VERSION - 1))
+    await VolumeServicer(leader.api).CreateVolume(_request("CreateVolume", name="x"), CALL)
+    assert [type(it) for it in leader.log[-1].items] == [CreateVolume]
 
 
 # ── Methods that recognize a repeat themselves ───────────────────────────────────────────────────
@@ -388,24 +523,31 @@ async def test_a_repeated_create_returns_its_token_with_a_valid_secret(
         await call(services.serve, request, None)
 
 
-async def test_a_repeated_create_does_not_bring_back_a_revoked_token() -> None:
+@pytest.mark.parametrize("method", ["RevokeToken", "RotateToken"])
+async def test_a_repeated_create_does_not_undo_a_revocation_or_rotation(method: str) -> None:
     services = Services()
-    rows = services.leader.machine.tokens.rows
+    rows = {}
+
+    async def change() -> None:
+        await services.serve(_request(method, token="x"))
+        services.elect()
+        rows.update(services.leader.machine.tokens.rows)
+
     request = _request("CreateToken", name="x", role="ROLE_OPERATOR")
-    with pytest.raises(WrongStateError, match="revoked"):
-        await call(services.serve, request, lambda: services.leader.run(RemoveToken(*rows)))
-    assert not rows
+    with pytest.raises(WrongStateError, match="revoked or rotated"):
+        await call(services.serve, request, change)
+    assert services.leader.machine.tokens.rows == rows
 
 
 async def test_a_token_stays_revoked_after_a_repeated_create_with_an_unknown_outcome() -> None:
-    leader = Leader()
+    leader = Services().leader
     attempts = []
 
-    def submit(command: PutToken, _size: int) -> object:
+    def submit(command: commands.Command, _size: int) -> object:
         attempts.append(command)
         result = leader.run_one(command)
         if len(attempts) == 2:
-            leader.run(RemoveToken(command.token.id))
+            leader.run(RemoveToken(*leader.machine.tokens.rows))
             raise OutcomeUnknownError("the commit takes too long")
         return result
 
@@ -454,6 +596,7 @@ async def test_a_repeated_change_spares_a_new_sandbox_of_its_name(
     revisions = []
 
     def recreate() -> None:
+        services.elect()
         _replace_sandbox(leader)
         revisions.append(leader.machine.revision)
 
