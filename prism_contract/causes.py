@@ -7,13 +7,15 @@ explanation.
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from prism_contract.errors import PrismError
+from prism_contract.errors import NodeUnreachableError, PrismError
 from prism_contract.reasons import CLUSTER_FAULTS, RECREATE, REPEAT, has_trait
 
 Error = TypeVar("Error", bound=PrismError)
 
 #: The cause if a user has paused, stopped or deleted the sandbox.
 REQUESTED: Final = "REQUESTED"
+#: The reason of a LOST sandbox that continues if its node comes back.
+NODE_LOST: Final = "NODE_LOST"
 #: The reason for a failed sandbox, command or call if the node could not fetch image data in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: The reason of a restorable sandbox that needs steps of which no replica can be read now.
@@ -104,6 +106,25 @@ class Condition:
         if self.advice:
             error.message += f" ({self.advice})"
         return error
+
+
+def is_away(state: str | None, reason: str | None) -> bool:
+    """Return whether a sandbox in a state does not run now, but may do so without any call."""
+    return state in _STARTING or (state == "LOST" and reason == NODE_LOST)
+
+
+def away_error(sandbox: str, state: str, cause: str) -> NodeUnreachableError:
+    """Return the error for a client that would replace a sandbox if it seemed to be gone."""
+    text = f"sandbox {sandbox} is {state}, and does not run yet: try again"
+    if state == "LOST":
+        text = (
+            f"the node of sandbox {sandbox} does not answer ({cause}). The sandbox continues when "
+            "the node is back: try again, or delete the sandbox to give it up"
+        )
+    metadata = {"sandbox": sandbox, "state": state, "retry": REPEAT}
+    if cause:
+        metadata["cause"] = cause
+    return NodeUnreachableError(text, metadata=metadata, retry_after_s=_REPEAT_AFTER_S)
 
 
 def explain_unavailable_data(error: Error) -> Error:

@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Final
 
 from prometheus_client.exposition import choose_encoder
@@ -16,12 +17,13 @@ from prism_contract.rpc import channels
 from prism_daemon_base import caller, loop_turns, tracing
 from prism_daemon_base.metrics_server import LimitGauges, LostLines, open_files
 from prism_daemon_base.watchdog import Watchdog
-from prism_gateway.cluster import Cluster, reset_payer
+from prism_gateway.cluster import Cluster, find_away_error, reset_payer
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
 from prism_gateway.e2b.envd.service import Envd
 from prism_gateway.e2b.guard import SandboxGuard
 from prism_gateway.e2b.interpreter import start as interpreter
+from prism_gateway.e2b.interpreter.cells import is_cell, serve_cell
 from prism_gateway.e2b.lifecycle import Pauser
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.templates.builds import Builds
@@ -169,7 +171,9 @@ class GatewayApp:
                 logger.info("%s %s: %s", name, scope["path"], error.message)
                 await _end_stream(send, name, first, error)
             elif name == "port" and is_page(scope):
-                await send_port_problem(watched_send, error)
+                await send_port_problem(watched_send, find_away_error(error) or error)
+            elif name in ("e2b", "port"):
+                await _answer_error(watched_send, name, find_away_error(error) or error)
             else:
                 await _answer_error(watched_send, name, error)
         except asyncio.CancelledError:
@@ -196,6 +200,9 @@ class GatewayApp:
         """
         headers = Headers(scope["headers"])
         if target := find_sandbox_port(headers, self._domain):
+            if is_cell(target, scope):
+                forward = self._ports.app_for(target)
+                return "port", partial(serve_cell, self._cluster, target.sandbox, forward)
             if target.port != ENVD_PORT:
                 return "port", self._ports.app_for(target)
             if scope["type"] == "http":

@@ -21,8 +21,10 @@ from prism_client.aio.operations.access import get_caller
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import READY, condition_of, is_moving, wait_until
 from prism_client.config import ClientConfig
+from prism_client.enums import state_name
 from prism_client.failures import Deadline
 from prism_client.members import ASK_INTERVAL_S
+from prism_contract.causes import away_error, is_away
 from prism_contract.errors import (
     NotFoundError,
     PrismError,
@@ -31,6 +33,7 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import project_limit
 from prism_contract.names import shorten
+from prism_contract.reasons import REPEAT
 from prism_contract.tokens import split_token
 from prism_daemon_base import loop_turns
 from prism_daemon_base.limit_use import LimitUse, of_projects
@@ -276,7 +279,7 @@ def for_client(connection: Connection, sandbox: pb.Sandbox) -> SandboxRef:
 
 
 async def get_sandbox(
-    connection: Connection, sandbox_id: str, *, with_usage: bool = False
+    connection: Connection, sandbox_id: str, *, with_usage: bool = False, may_be_away: bool = False
 ) -> pb.Sandbox:
     """Return a sandbox that runs, or can run again.
 
@@ -284,17 +287,24 @@ async def get_sandbox(
         connection: A connection to its project.
         sandbox_id: The sandbox's id, or its public id.
         with_usage: Also return its resource usage.
+        may_be_away: Also return a sandbox that waits for its lost node.
 
     Raises:
         NotFoundError: There is no such sandbox, or it has ended.
+        NodeUnreachableError: It waits for its lost node.
     """
     sandbox_id = split_public_id(sandbox_id)[1]
     sandbox = await sandboxes.get(SandboxRef(connection, sandbox_id), with_usage=with_usage)
     if sandbox.id != sandbox_id:
         raise _not_found(sandbox_id)
-    if sandbox.state in _GONE:
+    if has_ended(sandbox) or (sandbox.state in _GONE and not may_be_away):
         raise not_running(sandbox)
     return sandbox
+
+
+def has_ended(sandbox: pb.Sandbox) -> bool:
+    """Return whether a sandbox cannot run again."""
+    return sandbox.state in _GONE and not is_away(state_name(sandbox.state), sandbox.reason)
 
 
 async def get_after_move(connection: Connection, sandbox_id: str) -> pb.Sandbox:
@@ -306,12 +316,22 @@ async def get_after_move(connection: Connection, sandbox_id: str) -> pb.Sandbox:
     return sandbox
 
 
-def not_running(sandbox: pb.Sandbox) -> NotFoundError:
+def not_running(sandbox: pb.Sandbox) -> PrismError:
     """Return the error with which E2B's API says that a sandbox does not run, with the cause."""
+    condition = condition_of(sandbox)
+    if is_away(condition.state, condition.reason) or condition.retry == REPEAT:
+        return away_error(sandbox.id, condition.state, condition.cause)
     error = _not_found(sandbox.id)
     if sandbox.state not in _GONE:
         error.message = f"a running {error.message}"
-    return condition_of(sandbox).explain(error)
+    return condition.explain(error)
+
+
+def find_away_error(error: PrismError) -> PrismError | None:
+    """If a call has failed because its sandbox waits for its lost node, return `away_error`."""
+    if error.metadata.get("state") == "LOST" and is_away("LOST", error.cause):
+        return away_error(error.metadata.get("sandbox", ""), "LOST", error.cause)
+    return None
 
 
 def check_id(sandbox_id: str) -> None:

@@ -20,16 +20,18 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations import files, sandboxes
 from prism_client.aio.operations.regions import RegionWatch, set_region
-from prism_client.aio.watching import list_and_watch
+from prism_client.aio.recoveries import send_known_recoveries
+from prism_client.aio.watching import condition_of, list_and_watch
 from prism_client.arguments import to_duration
+from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import (
     PrismError,
 )
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import NO_WAKE
-from prism_contract.reasons import has_trait
+from prism_contract.reasons import REPEAT, has_trait
 from prism_gateway.cluster import Cluster, for_client, get_sandbox, public_id
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.records import (
@@ -53,6 +55,17 @@ _RETENTION_MAX_S: Final = 365 * 24 * 3600
 _UNLABELLED_RETENTION: Final = timedelta(days=30)
 #: The states that E2B calls "paused".
 PAUSED_STATES: Final = (pb.SANDBOX_STATE_PAUSED, pb.SANDBOX_STATE_SAVED, pb.SANDBOX_STATE_STOPPED)
+#: The states of a sandbox that has not ended, or may not have; see `has_ended`.
+EXISTING_STATES: Final = (
+    *PAUSED_STATES,
+    pb.SANDBOX_STATE_READY,
+    pb.SANDBOX_STATE_STOPPING,
+    pb.SANDBOX_STATE_PENDING,
+    pb.SANDBOX_STATE_QUEUED,
+    pb.SANDBOX_STATE_SCHEDULED,
+    pb.SANDBOX_STATE_STARTING,
+    pb.SANDBOX_STATE_LOST,
+)
 #: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
 _CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
 #: Maximum number of concurrent pauses.
@@ -61,6 +74,26 @@ _PAUSES_MAX: Final = 50
 _RETRY_S: Final = 5.0
 #: The shortest TTL that the API accepts. It is used for an end time in the past.
 _TTL_MIN_S: Final = 0.001
+
+
+def is_pausing(sandbox: pb.Sandbox) -> bool:
+    """Return whether a sandbox is being stopped or saved, and will not start again by itself."""
+    return sandbox.state == pb.SANDBOX_STATE_STOPPING and condition_of(sandbox).retry != REPEAT
+
+
+def is_paused(sandbox: pb.Sandbox) -> bool:
+    """Return whether E2B's clients see a sandbox as "paused". All others are "running"."""
+    if sandbox.state == pb.SANDBOX_STATE_LOST:
+        # Its earlier state is unknown. Clients expect a pause at any time if a timeout causes it.
+        record = read_record(sandbox.spec.labels)
+        return record.awaits_timeout or bool(record.pause_s)
+    return sandbox.state in PAUSED_STATES or is_pausing(sandbox)
+
+
+def is_asleep(sandbox: pb.Sandbox) -> bool:
+    """Return whether a sandbox was stopped or paused as idle, and no client has paused it since."""
+    is_idle = sandbox.reason == "IDLE_TIMEOUT" and is_paused(sandbox)
+    return is_idle and not read_record(sandbox.spec.labels).awaits_timeout
 
 
 def get_retention(fields: Mapping[str, Any]) -> int:
@@ -113,7 +146,7 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
     await _set_expiration(connection, sandbox, end, label)
 
 
-async def _retain(connection: Connection, sandbox: pb.Sandbox) -> None:
+async def retain(connection: Connection, sandbox: pb.Sandbox) -> None:
     """Replace the timeout of a sandbox that is paused now by its retention period, if any."""
     record = read_record(sandbox.spec.labels)
     labels = None
@@ -133,12 +166,16 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
     record = read_record(sandbox.spec.labels)
     pauses_at_timeout = bool(record.pause_s)
     if not pauses_at_timeout:
-        await _retain(connection, sandbox)
+        await retain(connection, sandbox)
     to_disk = keeps_memory and sandbox.can_save_memory
     if to_disk and not record.wakes:
         # As in E2B, only `connect` may resume the sandbox.
         await sandboxes.update(reference, pb.UpdateSandboxRequest(labels=dict([NO_WAKE])))
+    is_requested = False
     try:
+        if keeps_memory:
+            await _protect_files(connection, sandbox)
+        is_requested = True
         if keeps_memory:
             transition = await sandboxes.pause(reference, to_disk=to_disk)
         else:
@@ -146,7 +183,7 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
             transition = await sandboxes.stop(reference)
         await transition.wait()
     except PrismError as error:
-        has_failed = has_trait(error.reason, "no_pause")
+        has_failed = not is_requested or has_trait(error.reason, "no_pause")
         if has_failed and not pauses_at_timeout:
             # If the sandbox keeps running, it must still end at its timeout.
             with suppress(PrismError):
@@ -155,7 +192,23 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
                     await _set_expiration(connection, sandbox, timeout_end_of(sandbox), label)
         raise
     # This also undoes a timeout that another client has set during the pause.
-    await _retain(connection, sandbox)
+    await retain(connection, sandbox)
+    if keeps_memory and not to_disk:
+        try:
+            # Programs may have changed files until they were frozen.
+            await _protect_files(connection, sandbox)
+        except PrismError as error:
+            # Only its own kernel can read the disk of a paused virtual machine.
+            if error.reason != "WRONG_STATE":
+                raise
+
+
+async def _protect_files(connection: Connection, sandbox: pb.Sandbox) -> None:
+    """Let the files of a restorable sandbox outlive its node. A stop does that by itself."""
+    if sandbox.spec.on_node_loss == pb.ON_NODE_LOSS_RESTORE:
+        # The report of an earlier recovery stays for the next command.
+        with send_known_recoveries(ALL_RECOVERIES):
+            await files.protect(for_client(connection, sandbox))
 
 
 def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
@@ -172,9 +225,9 @@ async def set_timeout_deadline(connection: Connection, sandbox: pb.Sandbox, end:
     """Change when the timeout of a sandbox ends."""
     if not read_record(sandbox.spec.labels).pause_s:
         changed = await _set_expiration(connection, sandbox, end, awaits_timeout_label(False))
-        if changed.state in PAUSED_STATES:
+        if changed.state in PAUSED_STATES and not is_asleep(changed):
             # Another client has paused it meanwhile, and the timeout would delete it.
-            await _retain(connection, changed)
+            await retain(connection, changed)
         return
     deletion = _deletion_time(sandbox, end)
     await _set_expiration(connection, sandbox, deletion, end_label(end.timestamp()))

@@ -8,7 +8,7 @@ from typing import Final
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.waking import open_when_ready, wake
 from prism_client.aio.watching import READY
-from prism_contract.causes import REQUESTED
+from prism_contract.causes import REQUESTED, away_error, is_away
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError
 from prism_gateway.cluster import Cluster, get_sandbox
 from prism_gateway.hosts import SandboxPort
@@ -178,6 +178,8 @@ class PortProxy:
         except PrismError as error:
             if error.reason not in _REASONS or (program is not None and program.has_answered):
                 raise
+            if is_away(error.metadata.get("state"), error.cause):
+                raise away_error(target.sandbox, error.metadata["state"], error.cause) from None
             message = _REASONS[error.reason]
             if is_page(scope):
                 # People get the more detailed message.

@@ -49,6 +49,15 @@ async def find(sandbox: SandboxRef, path: str, *, user: str = "") -> pb.FileInfo
         return None
 
 
+async def protect(sandbox: SandboxRef) -> None:
+    """Wait until the present files of a restorable sandbox would outlive its node.
+
+    Commands and file calls do this by themselves. It is for the answer of a program that runs on.
+    """
+    # Before a node answers any read, it replicates what running programs have changed.
+    await stat(sandbox, "/")
+
+
 async def list_directory(
     sandbox: SandboxRef, path: str, *, user: str = "", with_attributes: bool = False
 ) -> list[pb.FileInfo]:

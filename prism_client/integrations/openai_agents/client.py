@@ -20,6 +20,7 @@ from prism_client.integrations.openai_agents.state import (
     PrismSandboxClientOptions,
     PrismSandboxSessionState,
 )
+from prism_contract.causes import away_error, is_away
 from prism_contract.errors import NotFoundError
 
 #: A sandbox in one of these states cannot run again.
@@ -89,6 +90,7 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
 
         Raises:
             TypeError: The state belongs to another client.
+            NodeUnreachableError: The node of the sandbox is lost, and may come back.
         """
         if not isinstance(state, PrismSandboxSessionState):
             raise TypeError(f"the state belongs to the client {state.type!r}, not to Prism")
@@ -129,9 +131,13 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
         connect = AsyncSandbox.connect if self._prism is None else self._prism.connect
         try:
             sandbox = await connect(state.sandbox_id)
-            return None if (await sandbox.info()).state in _ENDED_STATES else sandbox
+            info = await sandbox.info()
         except NotFoundError:
             return None
+        if info.state == "LOST" and is_away(info.state, info.reason):
+            # A new sandbox would silently replace the workspace.
+            raise away_error(sandbox.id, "LOST", info.reason)
+        return None if info.state in _ENDED_STATES else sandbox
 
     def _wrap(self, session: PrismSandboxSession) -> SandboxSession:
         return self._wrap_session(session, instrumentation=self._instrumentation)

@@ -15,26 +15,18 @@ from starlette.datastructures import QueryParams
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
 from prism_client.aio.operations.regions import list_everywhere
-from prism_client.aio.watching import is_moving
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 from prism_contract.numerals import parse_integer
 from prism_daemon_base import loop_turns
+from prism_gateway.cluster import has_ended
 from prism_gateway.e2b.api.shapes import template_of
 from prism_gateway.e2b.fields import parse_limit
-from prism_gateway.e2b.lifecycle import PAUSED_STATES
+from prism_gateway.e2b.lifecycle import EXISTING_STATES, PAUSED_STATES, is_paused
 from prism_gateway.e2b.records import CREATED_BY_E2B, metadata_labels, read_record
 from prism_gateway.e2b.settings import Settings
 
-_STATES: Final = {"running": (pb.SANDBOX_STATE_READY,), "paused": PAUSED_STATES}
-#: A restorable sandbox that changes its node passes these states, and still counts as running.
-_MOVING_STATES: Final = (
-    pb.SANDBOX_STATE_STOPPING,
-    pb.SANDBOX_STATE_PENDING,
-    pb.SANDBOX_STATE_QUEUED,
-    pb.SANDBOX_STATE_SCHEDULED,
-    pb.SANDBOX_STATE_STARTING,
-)
+_STATES: Final = ("running", "paused")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +35,7 @@ class Query:
 
     Attributes:
         metadata: Only sandboxes with all these metadata.
-        states: Only sandboxes in one of these states.
+        states: Only sandboxes in one of these states of E2B.
         template: Only sandboxes of this template; empty means all templates.
         started_after: Only sandboxes that were created at this time or later.
         is_ascending: Whether the oldest sandbox comes first.
@@ -52,7 +44,7 @@ class Query:
     """
 
     metadata: Mapping[str, str]
-    states: tuple[int, ...]
+    states: tuple[str, ...]
     template: str
     started_after: datetime | None
     is_ascending: bool
@@ -94,9 +86,9 @@ async def find(
     request = pb.ListSandboxesRequest(
         label_selector={**CREATED_BY_E2B, **metadata_labels(query.metadata)}
     )
-    request.states.extend(query.states)  # type: ignore[arg-type]
-    if pb.SANDBOX_STATE_READY in query.states:
-        request.states.extend(_MOVING_STATES)
+    # A project can have very many paused sandboxes.
+    skipped = () if "paused" in query.states else PAUSED_STATES
+    request.states.extend(state for state in EXISTING_STATES if state not in skipped)
     found, silent = await list_everywhere(connection, request)
     matches = await loop_turns.collect(map(_filter(query, settings), found))
     wanted = sorted(compress(found, matches), key=_position, reverse=not query.is_ascending)
@@ -109,7 +101,8 @@ async def find(
 
 def _filter(query: Query, settings: Settings) -> Callable[[pb.Sandbox], bool]:
     def matches(sandbox: pb.Sandbox) -> bool:
-        if sandbox.state in _MOVING_STATES and not is_moving(sandbox):
+        state = "paused" if is_paused(sandbox) else "running"
+        if has_ended(sandbox) or state not in query.states:
             return False
         position = _position(sandbox)
         if query.after and (
@@ -145,14 +138,14 @@ def _parse_token(token: str) -> tuple[int, str] | None:
         ) from None
 
 
-def _parse_states(text: str) -> tuple[int, ...]:
+def _parse_states(text: str) -> tuple[str, ...]:
     names = text.split(",") if text else list(_STATES)
     for name in names:
         if name not in _STATES:
             raise InvalidArgumentError(
                 f"state: {shorten(name)} is not running or paused", field="state"
             )
-    return tuple(state for name in names for state in _STATES[name])
+    return tuple(names)
 
 
 def _parse_time(text: str) -> datetime | None:

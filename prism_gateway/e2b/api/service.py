@@ -17,10 +17,10 @@ from prism_client.aio.operations.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import condition_of, wait_for_start, wait_until
+from prism_contract.causes import REQUESTED
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
-from prism_contract.reasons import REPEAT
 from prism_contract.regions import HERE
 from prism_daemon_base import loop_turns
 from prism_gateway.cluster import (
@@ -48,7 +48,11 @@ from prism_gateway.e2b.lifecycle import (
     TIMEOUT_DEFAULT_S,
     first_ttl_s,
     get_retention,
+    is_asleep,
+    is_paused,
+    is_pausing,
     pause,
+    retain,
     set_retention,
     set_timeout_deadline,
     timeout_end_of,
@@ -149,7 +153,7 @@ class SandboxApi:
 
     async def _get(self, request: Request) -> Response:
         connection = self._connect(request)
-        sandbox = await get_sandbox(connection, request.path_params["id"])
+        sandbox = await get_sandbox(connection, request.path_params["id"], may_be_away=True)
         # With its access token, a client can run programs.
         may_use = await may_run_programs(connection)
         access = await describe_access(connection, sandbox, self._settings) if may_use else {}
@@ -157,7 +161,7 @@ class SandboxApi:
 
     async def _delete(self, request: Request) -> Response:
         connection = self._connect(request)
-        sandbox = await get_sandbox(connection, request.path_params["id"])
+        sandbox = await get_sandbox(connection, request.path_params["id"], may_be_away=True)
         await delete_sandbox(connection, sandbox.id)
         return Response(status_code=204)
 
@@ -171,13 +175,13 @@ class SandboxApi:
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
         sandbox = await get_after_move(connection, request.path_params["id"])
-        if _is_pausing(sandbox):
+        if is_pausing(sandbox):
             # The cluster refuses a start until the stop has finished.
             await wait_until(
                 connection,
                 sandbox,
                 pb.SANDBOX_STATE_STOPPED,
-                is_enough=lambda it: not _is_pausing(it),
+                is_enough=lambda it: not is_pausing(it),
             )
             sandbox = await get_after_move(connection, sandbox.id)
         record = read_record(sandbox.spec.labels)
@@ -222,8 +226,8 @@ class SandboxApi:
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        is_paused = sandbox.state in PAUSED_STATES or _is_pausing(sandbox)
-        if is_paused and not read_record(sandbox.spec.labels).pause_s:
+        has_timeout = is_asleep(sandbox) or read_record(sandbox.spec.labels).pause_s
+        if is_paused(sandbox) and not has_timeout:
             # The timeout would delete the paused sandbox.
             raise not_running(sandbox)
         await set_timeout_deadline(
@@ -248,7 +252,11 @@ class SandboxApi:
         keeps_memory = get_flag(fields, "memory") is not False
         sandbox = await get_after_move(connection, request.path_params["id"])
         if sandbox.state != pb.SANDBOX_STATE_READY:
-            if sandbox.state in PAUSED_STATES or _is_pausing(sandbox):
+            if is_paused(sandbox):
+                is_retained = read_record(sandbox.spec.labels).awaits_timeout
+                if condition_of(sandbox).cause != REQUESTED and not is_retained:
+                    # The cluster has stopped it, so its timeout would still delete it.
+                    await retain(connection, sandbox)
                 raise RefusedError(409, f"sandbox {sandbox.id} is paused already")
             # E2B's SDK takes each 409 for "paused already", and raises no error.
             raise RefusedError(503, f"sandbox {sandbox.id} does not run yet; try again")
@@ -316,11 +324,6 @@ class SandboxApi:
         ):
             measured = []  # there are only measurements of the present
         return JSONResponse(measured)
-
-
-def _is_pausing(sandbox: pb.Sandbox) -> bool:
-    """Return whether a sandbox is being stopped or saved, and will not start again by itself."""
-    return sandbox.state == pb.SANDBOX_STATE_STOPPING and condition_of(sandbox).retry != REPEAT
 
 
 def _fork_failure(error: PrismError) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from prism_contract.limits import MIB
 from prism_gateway.cluster import public_id
 from prism_gateway.e2b.api.network import describe_network
 from prism_gateway.e2b.fields import format_time
-from prism_gateway.e2b.lifecycle import PAUSED_STATES, timeout_end_of
+from prism_gateway.e2b.lifecycle import is_paused, timeout_end_of
 from prism_gateway.e2b.records import read_record
 from prism_gateway.e2b.settings import ENVD_VERSION, Settings
 
@@ -46,14 +46,14 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
     limits = sandbox.spec.limits
     start = to_datetime(sandbox.create_time)
     end = timeout_end_of(sandbox) or start + _FOREVER
-    is_paused = sandbox.state in PAUSED_STATES
-    expires = is_paused and sandbox.HasField("expire_time")
+    paused = is_paused(sandbox)
+    expires = paused and sandbox.HasField("expire_time")
     record = read_record(sandbox.spec.labels)
     return {
         **_common(sandbox, settings),
         "startedAt": format_time(start),
         "endAt": format_time(end),
-        "state": "paused" if is_paused else "running",
+        "state": "paused" if paused else "running",
         "cpuCount": -(-limits.cpu_millicores // 1000),
         "memoryMB": limits.memory_bytes // MIB,
         "diskSizeMB": limits.disk_bytes // MIB,
@@ -70,7 +70,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
         },
         "pausedRetentionSeconds": record.retention_s or None,
         "expiresAt": format_time(to_datetime(sandbox.expire_time)) if expires else None,
-        **({"pauseMode": _PAUSE_MODES[sandbox.state]} if is_paused else {}),
+        **({"pauseMode": _PAUSE_MODES[sandbox.state]} if sandbox.state in _PAUSE_MODES else {}),
         "volumeMounts": [{"name": each.name, "path": each.path} for each in sandbox.spec.volumes],
     }
 

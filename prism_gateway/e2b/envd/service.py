@@ -22,7 +22,7 @@ from prism_contract.errors import (
 from prism_contract.names import validate_user
 from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base import loop_turns
-from prism_gateway.cluster import Cluster, get_sandbox, not_running
+from prism_gateway.cluster import Cluster, find_away_error, get_sandbox, not_running
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.api.measures import measure
 from prism_gateway.e2b.envd import connect, file_contents, filesystem, processes
@@ -31,6 +31,7 @@ from prism_gateway.e2b.envd.signed_urls import UrlSearch
 from prism_gateway.e2b.envd.watchers import Watchers
 from prism_gateway.e2b.fields import parse_object
 from prism_gateway.e2b.guard import SandboxGuard
+from prism_gateway.e2b.lifecycle import is_asleep
 from prism_gateway.e2b.records import Record
 from prism_gateway.e2b.schema import MESSAGES, check_fields
 from prism_gateway.e2b.settings import Settings
@@ -139,9 +140,9 @@ class Envd:
             if gone := await _find_unavailable_reason(connection, sandbox_id, error):
                 await _answer_gone(send, name, gone)
             elif path in self._calls or path in _STREAMS or path == _STREAM_INPUT:
-                await send_json(send, *connect.describe_error(error))
+                await send_json(send, *connect.describe_error(find_away_error(error) or error))
             else:
-                await send_error(send, error)
+                await send_error(send, find_away_error(error) or error)
 
     async def _serve(
         self, connection: Connection, sandbox_id: str, scope: Scope, receive: Receive, send: Send
@@ -236,6 +237,8 @@ class Envd:
                     was_ended = has_begun and not gone.retry
                     text = f"{_KILLED}: {gone.message}" if was_ended else gone.message
                     raise RefusedError(502, text) from None
+                if away := find_away_error(error):
+                    raise away from None
                 raise
 
         headers = [(b"content-type", connect.STREAM_TYPE.encode())]
@@ -291,10 +294,11 @@ async def _check_running(connection: Connection, sandbox_id: str) -> None:
     """Check that a sandbox accepts commands.
 
     Raises:
-        NotFoundError: The sandbox does not accept commands.
+        NotFoundError: The sandbox has ended, or is paused.
+        NodeUnreachableError: It does not accept commands now, but may do so later.
     """
     sandbox = await get_sandbox(connection, sandbox_id)
-    if sandbox.state != pb.SANDBOX_STATE_READY and not is_moving(sandbox):
+    if sandbox.state != pb.SANDBOX_STATE_READY and not (is_moving(sandbox) or is_asleep(sandbox)):
         raise not_running(sandbox)
 
 

@@ -19,6 +19,7 @@ from prism_contract.errors import QueueFullError
 from prism_daemon_base.fairness import is_within_share
 from prism_gateway.cluster import Cluster, public_id
 from prism_gateway.e2b.access import SignedUrl
+from prism_gateway.e2b.lifecycle import EXISTING_STATES
 from prism_gateway.e2b.records import CREATED_BY_E2B
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.responses import RefusedError
@@ -33,13 +34,6 @@ _SIGNATURES_AT_ONCE: Final = 200
 _SLEEP_FACTOR: Final = 4
 #: Size of the cache that maps URLs to sandboxes. Clients read a file in several parts.
 _CACHE_SIZE: Final = 1000
-#: A request can wake a paused, saved or stopped sandbox.
-_STATES: Final = (
-    pb.SANDBOX_STATE_READY,
-    pb.SANDBOX_STATE_PAUSED,
-    pb.SANDBOX_STATE_SAVED,
-    pb.SANDBOX_STATE_STOPPED,
-)
 
 
 class UrlSearch:
@@ -103,7 +97,7 @@ class UrlSearch:
             if self._listed_s < after_s:
                 await asyncio.sleep(self._listed_s + _LIST_INTERVAL_S - time.monotonic())
                 request = pb.ListSandboxesRequest(label_selector=CREATED_BY_E2B, all_projects=True)
-                request.states.extend(_STATES)
+                request.states.extend(EXISTING_STATES)
                 began_s = time.monotonic()
                 found, _ = await list_everywhere(self._cluster.own, request)
                 found.sort(key=lambda each: each.create_time.ToNanoseconds(), reverse=True)

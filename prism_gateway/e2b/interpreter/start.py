@@ -15,7 +15,7 @@ from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.failures import Deadline
 from prism_contract.backoff import Backoff
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_gateway.cluster import get_sandbox
 from prism_gateway.e2b.records import read_record
 from prism_gateway.e2b.users import HOME, USER
@@ -33,6 +33,8 @@ _PROGRAMS: Final = {
 }
 _DIGEST: Final = hashlib.sha256(b"\0".join(_PROGRAMS.values())).hexdigest()
 _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
+#: The server lists its contexts here. So the next server, of any version, knows what was lost.
+_CONTEXTS: Final = "/opt/prism/interpreter-contexts.json"
 #: Requests within this time window share one start of the interpreter. A later request can start it
 #: again, because the first process may have ended.
 _START_WINDOW_S: Final = 10
@@ -64,19 +66,22 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
     spec = (await get_sandbox(connection, sandbox_id)).spec
     has_e2b_user = read_record(spec.labels).user == USER
     sandbox = SandboxRef(connection, sandbox_id)
-    await files.make_directory(sandbox, _DIRECTORY)
+    try:
+        await files.make_directory(sandbox, _DIRECTORY)
+    except SandboxRestoredError as error:
+        error.message += ". The variables of earlier cells are lost"
+        raise
     await asyncio.gather(
         *(files.write(sandbox, f"{_DIRECTORY}/{name}", each) for name, each in _PROGRAMS.items())
     )
     command = commands.describe(
-        ["python3", f"{_DIRECTORY}/server.py"],
+        ["python3", f"{_DIRECTORY}/server.py", _CONTEXTS, *([USER] if has_e2b_user else [])],
         # A program may have removed the home directory.
         cwd=HOME if has_e2b_user and await files.find(sandbox, HOME) else "/",
         # Run as root, as in E2B, so that code can install packages.
         user="root" if has_e2b_user else "",
-        # A recovery loses the interpreter's variables. The client must learn that, but a recovery
-        # does not report lost helper commands.
-        helper=spec.on_node_loss != pb.ON_NODE_LOSS_RESTORE,
+        # A recovery must not tell a model to start the server. The next cell reports the loss.
+        helper=True,
     )
     command.request_id = f"interpreter-{int(time.time() / _START_WINDOW_S)}"
     # The request to the port must fail if the sandbox has just lost its place.

@@ -381,6 +381,8 @@ def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
     assert {each["type"]: each["text"] for each in events} == {"stdout": "6\n", "result": "42"}
     assert last["type"] == "number_of_executions"
     assert run("1 / 0")[0]["name"] == "ZeroDivisionError"
+    run("import os; os.mkdir('out'); open('out/a', 'w').close()")
+    assert sandbox.run("echo 1 >>out/a && rm -r out")[0] == 0
 
     # The URL of a port contains the id. It must not be enough to run code.
     known = {"Host": f"49999-{sandbox.id}.localhost"}

@@ -6,6 +6,9 @@ Each context is a process of `context.py`, which keeps its variables.
 The server sends a line for each execution through a pipe: the code, and then the names and values
 of environment variables, all in base64. The context answers through another pipe, with lines of
 JSON. Other output comes from its stdout and stderr, where it writes a mark after each execution.
+
+The arguments are the file that lists the contexts for the next server, and perhaps the name of a
+user who may change the files that cells create.
 """
 
 import base64
@@ -15,6 +18,7 @@ import contextlib
 import http.server
 import json
 import os
+import pwd
 import queue
 import select
 import signal
@@ -33,6 +37,17 @@ MARK = b"\0prism-end\0"
 CLIENT_CHECK_S = 0.2
 #: Clients and proxies close a connection that is silent for a minute or more.
 KEEPALIVE_S = 5
+#: A cell whose client has gone gets this time to end. Then its process is killed if another cell
+#: waits. Code in C sees no interruption, but may end soon, and a kill loses all variables.
+INTERRUPT_GRACE_S = 10
+#: Tells a model that its variables are lost. The placeholder is the cause.
+NOTICE = (
+    "Note: the interpreter was restarted before this cell, because {}. The variables, imports and "
+    "functions of earlier cells are lost: define them again if you need them.\n"
+)
+STUCK = "an earlier cell did not stop after its timeout"
+ENDED = "its process had ended"
+RESTARTED = "the sandbox was restarted or copied without its memory"
 #: A larger request gets the status 413.
 BODY_BYTES_MAX = 64 * 1024 * 1024
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -52,14 +67,29 @@ def find_language(name):
 
 
 class Context:
-    """A process that keeps the variables of its executions."""
+    """A process that keeps the variables of its executions.
 
-    def __init__(self, language, cwd):
-        self.id = str(uuid.uuid4())
+    A context of an earlier server has an id already. Its process starts with its next execution.
+    """
+
+    def __init__(self, language, cwd, context_id=None):
+        self.id = context_id or str(uuid.uuid4())
         self.language = language
         self.cwd = cwd
         self.lock = threading.Lock()
-        self.start()
+        #: An entry for each execution that waits for the lock.
+        self.waiting = []
+        #: Whether a client may rely on variables: code has run, and no client has seen their end.
+        self.is_used = False
+        #: Why the variables are lost, until a client has been told.
+        self.loss = None
+        self.process = None
+        if context_id is None:
+            self.start()
+
+    def is_running(self):
+        """Return whether the process runs."""
+        return self.process is not None and self.process.poll() is None
 
     def start(self):
         """Start the process."""
@@ -128,35 +158,65 @@ class Context:
 
     def run(self, code, environment, is_connected):
         """Run code, and yield the events. If the client disconnects, interrupt it."""
-        while not self.lock.acquire(timeout=KEEPALIVE_S):
-            if not is_connected():
-                return
-            yield {"type": "keepalive"}
+        self.waiting.append(is_connected)
         try:
-            yield from self.run_with_lock(code, environment, is_connected)
+            while not self.lock.acquire(timeout=KEEPALIVE_S):
+                if not is_connected():
+                    return
+                yield {"type": "keepalive"}
+        finally:
+            self.waiting.remove(is_connected)
+        try:
+            if is_connected():
+                yield from self.run_with_notice(code, environment, is_connected)
         finally:
             self.lock.release()
+
+    def run_with_notice(self, code, environment, is_connected):
+        """Run code, and say first if the variables of earlier executions are lost."""
+        if not self.is_running():
+            if self.is_used:
+                self.loss = self.loss or ENDED
+            self.start()
+        if not self.is_used:
+            self.is_used = True
+            CONTEXTS.save()
+        notice = NOTICE.format(self.loss) if self.loss else ""
+        if notice:
+            yield {"type": "stderr", "text": notice, "timestamp": time.time_ns()}
+        for event in self.run_with_lock(code, environment, is_connected):
+            if notice and event["type"] == "error":  # many programs then show only the error
+                event["value"] += f"\n{notice}"
+                event["traceback"] += f"\n{notice}"
+            yield event
+        if is_connected():  # after a timeout, a client drops what it has got
+            self.loss = None
 
     def run_with_lock(self, code, environment, is_connected):
         """Do the work of `run`, after earlier executions have ended."""
         words = [code, *(word for pair in environment.items() for word in pair)]
-        if self.process.poll() is not None:
-            # The previous execution has ended the process, so start a new one.
-            self.start()
         self.requests.write(" ".join(to_base64(str(word)) for word in words) + "\n")
         self.requests.flush()
         # Wait for three end marks: in stdout, in stderr and in the results.
         marks_left = 3
         last = None
-        sent_s = time.monotonic()
+        sent_s = checked_s = connected_s = time.monotonic()
         while marks_left:
+            if time.monotonic() >= checked_s + CLIENT_CHECK_S:
+                checked_s = time.monotonic()
+                if is_connected():
+                    connected_s = checked_s
+                elif self.waiting and checked_s > connected_s + INTERRUPT_GRACE_S:
+                    self.loss = STUCK
+                    self.stop()
+                    return
+                else:
+                    self.interrupt()
             try:
                 event = self.events.get(timeout=CLIENT_CHECK_S)
             except queue.Empty:
                 if self.process.poll() is not None:  # a forked child keeps the pipes open
                     self.events.put({"type": "ended"})
-                elif not is_connected():
-                    self.interrupt()
                 elif time.monotonic() > sent_s + KEEPALIVE_S:
                     yield {"type": "keepalive"}
                     sent_s = time.monotonic()
@@ -164,6 +224,8 @@ class Context:
             sent_s = time.monotonic()
             if event["type"] == "ended":
                 self.stop()
+                if is_connected():
+                    self.is_used = False
                 value = "the context has ended, and its variables are lost"
                 yield {"type": "error", "name": "Ended", "value": value, "traceback": value}
                 return
@@ -184,11 +246,15 @@ class Context:
         """Replace the process. A running execution ends with an error."""
         self.stop()
         with self.lock:
-            if self.process.poll() is not None:
+            if not self.is_running():
+                self.is_used = False
+                self.loss = None
                 self.start()
 
     def stop(self):
         """End the process."""
+        if self.process is None:
+            return
         with contextlib.suppress(OSError):
             self.requests.close()
         with contextlib.suppress(ProcessLookupError):
@@ -204,6 +270,38 @@ class Contexts:
         self.defaults = {}
         #: One lock for each language, so that a kernel that starts does not delay the others.
         self.locks = collections.defaultdict(threading.Lock)
+        #: The file that lists the contexts; None if there is none.
+        self.path = None
+        self.saving = threading.Lock()
+
+    def load(self, path):
+        """Take over the contexts of an earlier server, whose variables have ended with it."""
+        self.path = path
+        # The file is missing at the first start, and code in the sandbox can damage it.
+        with contextlib.suppress(OSError, ValueError, TypeError), open(path) as file:
+            for context_id, language, cwd, is_default, is_used in json.load(file):
+                if is_default or not os.path.isdir(cwd):
+                    cwd = os.getcwd()
+                context = self.all[context_id] = Context(language, cwd, context_id)
+                context.is_used = is_used
+                context.loss = RESTARTED if is_used else None
+                if is_default:
+                    self.defaults[language] = context
+
+    def save(self):
+        """List the contexts for the next server. Code must still run if the disk is full."""
+        if self.path is None:
+            return
+        with self.saving, contextlib.suppress(OSError):
+            rows = [
+                [it.id, it.language, it.cwd, self.defaults.get(it.language) is it, it.is_used]
+                for it in list(self.all.values())
+            ]
+            with open(f"{self.path}.new", "w") as file:
+                json.dump(rows, file)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(file.name, self.path)
 
     def create(self, language, cwd):
         """Create a context."""
@@ -271,15 +369,18 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 self.execute(body)
             elif self.command == "POST" and parts == ["contexts"]:
                 context = CONTEXTS.create(body.get("language"), body.get("cwd"))
+                CONTEXTS.save()
                 self.answer(201, self.describe(context))
             elif self.command == "GET" and parts == ["contexts"]:
                 self.answer(200, [self.describe(each) for each in CONTEXTS.list()])
             elif self.command == "POST" and parts[0] == "contexts" and parts[2:] == ["restart"]:
                 context = CONTEXTS.all[parts[1]]
                 context.restart()
+                CONTEXTS.save()
                 self.answer(200, self.describe(context))
             elif self.command == "DELETE" and parts[0] == "contexts" and len(parts) == 2:
                 CONTEXTS.all.pop(parts[1]).stop()
+                CONTEXTS.save()
                 self.answer(200, {})
             elif self.command == "GET" and parts == ["health"]:
                 self.answer(200, "OK")
@@ -361,14 +462,24 @@ def start_python():
         CONTEXTS.find(None, "python")
 
 
-def main():
+def share_files(user):
+    """Let a user change the files that cells create, although they belong to root."""
+    with contextlib.suppress(KeyError, OSError):  # code may have removed the user
+        os.setgid(pwd.getpwnam(user).pw_gid)
+        os.umask(0o002)
+
+
+def main(path, user=None):
     """Run the server."""
     # Listen first: a second server must fail before it starts a kernel.
     server = http.server.ThreadingHTTPServer(("127.0.0.1", PORT), Handler)
+    CONTEXTS.load(path)
+    if user:
+        share_files(user)
     threading.Thread(target=start_python, daemon=True).start()
     server.daemon_threads = True
     server.serve_forever()
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

@@ -189,6 +189,80 @@ def test_cells_end_at_a_restart(python: Cells) -> None:
     assert python.print("print(1)") == "1\n"
 
 
+def abandon(cells: Cells, code: str) -> threading.Thread:
+    """Run code for a client that disconnects at the first output."""
+    has_gone = threading.Event()
+
+    def run() -> None:
+        for event in cells.context.run(code, {}, lambda: not has_gone.is_set()):
+            if event["type"] == "stdout":
+                has_gone.set()
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    has_gone.wait()
+    return thread
+
+
+IGNORES_INTERRUPTS = "import signal, time; signal.signal(2, signal.SIG_IGN); print(1)\n"
+
+
+@pytest.mark.parametrize("rest", ["sum(range(10**15))", "while True: print(1); time.sleep(0.01)"])
+def test_a_stuck_cell_is_ended_for_the_next_one_which_says_so(
+    python: Cells, rest: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "INTERRUPT_GRACE_S", 0)
+    stuck = abandon(python, IGNORES_INTERRUPTS + rest)
+    notice, result = python.run("6 * 7")
+    stuck.join()
+    assert notice == {"type": "stderr", "text": server.NOTICE.format(server.STUCK)}
+    assert result["text"] == "42"
+    assert python.run("pass") == []
+
+
+def test_a_late_cell_keeps_the_variables_if_no_other_one_waits(
+    python: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "INTERRUPT_GRACE_S", 0)
+    monkeypatch.setattr(server, "CLIENT_CHECK_S", 0.01)
+    abandon(python, f"{IGNORES_INTERRUPTS}time.sleep(0.3); x = 6").join()
+    assert python.print("print(x)") == "6\n"
+
+
+def test_the_next_cell_says_that_the_process_has_ended(python: Cells) -> None:
+    python.run("x = 6")
+    python.context.stop()
+    notice, error = python.run("x")
+    assert notice["text"] == server.NOTICE.format(server.ENDED)
+    assert notice["text"] in error["value"]
+    assert notice["text"] in error["traceback"]
+
+
+def test_the_next_server_keeps_the_contexts_and_reports_their_lost_variables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_server() -> Any:
+        monkeypatch.setattr(server, "CONTEXTS", server.Contexts())
+        server.CONTEXTS.load(str(tmp_path / "contexts.json"))
+        return server.CONTEXTS
+
+    contexts = start_server()
+    default = contexts.find(None, "python")
+    used, unused = (contexts.create("bash", str(tmp_path)) for _ in range(2))
+    for each in (default, used):
+        assert Cells(each).run("x=1") == []
+    for each in (default, used, unused):
+        each.stop()
+    start_server().save()  # this server runs no cell, so it cannot report the loss
+    contexts = start_server()
+    notice = {"type": "stderr", "text": server.NOTICE.format(server.RESTARTED)}
+    assert Cells(contexts.find(None, "python")).run("pass") == [notice]
+    assert Cells(contexts.find(used.id, None)).run("true") == [notice]
+    assert Cells(contexts.find(unused.id, None)).print("pwd") == f"{tmp_path}\n"
+    for each in contexts.list():
+        each.stop()
+
+
 def test_a_truncated_result_ends_its_context() -> None:
     events: queue.Queue[Event] = queue.Queue()
     server.Context.read_results(io.StringIO('{"type": "res'), events)

@@ -11,11 +11,12 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.operations import sandboxes
+from prism_client.aio.operations import files, sandboxes
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError, UnreachableError
 from prism_contract.errors import (
     InvalidArgumentError,
+    NodeUnreachableError,
     NotFoundError,
     PrismError,
     QuotaExceededError,
@@ -26,7 +27,7 @@ from prism_contract.limits import TTL_S_MAX
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b import lifecycle
 from prism_gateway.e2b.api import listing, network, service
-from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, end_label
+from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, awaits_timeout_label, end_label
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.responses import RefusedError, run_until_first_ends
 
@@ -152,6 +153,57 @@ async def test_a_list_has_all_sandboxes_of_the_requested_states(
     assert len(await ask(pb.Sandbox(), f"GET {url}")) == count
 
 
+@pytest.mark.parametrize("call", ["connect", "pause", "timeout", "fork"])
+@pytest.mark.parametrize(
+    ("reason", "error"), [("NODE_LOST", NodeUnreachableError), ("HISTORY_LOST", NotFoundError)]
+)
+async def test_a_lost_sandbox_is_not_found_only_if_it_cannot_come_back(
+    call: str, reason: str, error: type[PrismError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    lost = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_LOST, reason=reason)
+    with pytest.raises(error):
+        await ask(lost, f"POST {PATH}/{call}", b"{}" if call == "pause" else b'{"timeout": 1}')
+
+
+@pytest.mark.parametrize(
+    ("state", "names"), [("running", ["away", "moves"]), ("paused", ["away and paused", "pauses"])]
+)
+async def test_a_list_keeps_the_sandboxes_that_are_away(
+    state: str, names: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paused = pb.SandboxSpec(labels=awaits_timeout_label(True))
+    lost = pb.SANDBOX_STATE_LOST
+    existing = [
+        pb.Sandbox(id="away", state=lost, reason="NODE_LOST"),
+        pb.Sandbox(id="away and paused", state=lost, reason="NODE_LOST", spec=paused),
+        pb.Sandbox(id="gone", state=lost, reason="HISTORY_LOST"),
+        pb.Sandbox(id="moves", state=pb.SANDBOX_STATE_PENDING, reason="NO_SUITABLE_NODE"),
+        pb.Sandbox(id="pauses", state=pb.SANDBOX_STATE_STOPPING),
+    ]
+
+    async def list_everywhere(_: object, request: pb.ListSandboxesRequest) -> Any:
+        return [each for each in existing if each.state in request.states], []
+
+    monkeypatch.setattr(listing, "list_everywhere", list_everywhere)
+    listed = await ask(pb.Sandbox(), f"GET /v2/sandboxes?state={state}&order=asc")
+    assert [each["sandboxID"] for each in listed] == names
+    assert {each["state"] for each in listed} == {state}
+
+
+async def test_an_idle_sandbox_takes_a_timeout_and_a_pause_removes_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    idle = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED, reason="IDLE_TIMEOUT")
+    update = AsyncMock(return_value=idle)
+    monkeypatch.setattr(sandboxes, "update", update)
+    await ask(idle, f"POST {PATH}/timeout", b'{"timeout": 600}')
+    assert update.call_args.args[1].ttl.seconds > 0
+    with pytest.raises(RefusedError, match="paused already"):
+        await ask(idle, f"POST {PATH}/pause", b"{}")
+    assert update.call_args.args[1].ttl.seconds == 0
+
+
 async def test_a_trailing_slash_causes_no_redirect_without_the_prefix() -> None:
     with pytest.raises(RefusedError, match="not offered"):
         await ask(pb.Sandbox(), "GET /sandboxes/")
@@ -208,6 +260,20 @@ async def test_a_sandbox_that_runs_after_a_failed_pause_keeps_its_timeout(
     with pytest.raises(type(error)):
         await lifecycle.pause(connection, sandbox, keeps_memory=True)
     assert (0 < connection.call.call_args.args[1].ttl.seconds <= 60) == keeps_timeout
+
+
+async def test_a_sandbox_whose_files_cannot_be_protected_runs_on_with_its_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY)
+    sandbox.spec.on_node_loss = pb.ON_NODE_LOSS_RESTORE
+    sandbox.expire_time.FromSeconds(int(time.time()) + 60)
+    monkeypatch.setattr(files, "protect", AsyncMock(side_effect=UnreachableError("no answer")))
+    monkeypatch.setattr(lifecycle, "get_sandbox", AsyncMock(return_value=sandbox))
+    connection = connect_to(AsyncMock())
+    with pytest.raises(UnreachableError):
+        await lifecycle.pause(connection, sandbox, keeps_memory=True)
+    assert 0 < connection.call.call_args.args[1].ttl.seconds <= 60
 
 
 async def test_a_timeout_that_arrives_after_a_pause_is_removed_again() -> None:
