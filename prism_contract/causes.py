@@ -115,7 +115,8 @@ def is_away(state: str | None, reason: str | None) -> bool:
 
 def away_error(sandbox: str, state: str, cause: str) -> NodeUnreachableError:
     """Return the error for a client that would replace a sandbox if it seemed to be gone."""
-    text = f"sandbox {sandbox} is {state}, and does not run yet: try again"
+    advice = Condition(sandbox, state, cause).advice or "try again"
+    text = f"sandbox {sandbox} is {state}, and does not run yet ({advice})"
     if state == "LOST":
         text = (
             f"the node of sandbox {sandbox} does not answer ({cause}). The sandbox continues when "

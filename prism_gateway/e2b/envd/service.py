@@ -232,8 +232,7 @@ class Envd:
                     yield message
             except PrismError as error:
                 if gone := await _find_unavailable_reason(sandbox.connection, sandbox.id, error):
-                    # A retryable error comes from the cluster. It does not mean that the sandbox
-                    # was killed.
+                    # A fault of the cluster does not mean that the sandbox was killed.
                     was_ended = has_begun and not gone.retry
                     text = f"{_KILLED}: {gone.message}" if was_ended else gone.message
                     raise RefusedError(502, text) from None

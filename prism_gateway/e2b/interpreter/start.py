@@ -63,8 +63,8 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         RefusedError: The sandbox has no Python, or the interpreter does not start.
         PrismError: The sandbox does not run.
     """
-    spec = (await get_sandbox(connection, sandbox_id)).spec
-    has_e2b_user = read_record(spec.labels).user == USER
+    record = await get_sandbox(connection, sandbox_id)
+    has_e2b_user = read_record(record.spec.labels).user == USER
     sandbox = SandboxRef(connection, sandbox_id)
     try:
         await files.make_directory(sandbox, _DIRECTORY)
@@ -83,7 +83,9 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         # A recovery must not tell a model to start the server. The next cell reports the loss.
         helper=True,
     )
-    command.request_id = f"interpreter-{int(time.time() / _START_WINDOW_S)}"
+    # After a stop, the id of the earlier start would name a command that has ended.
+    window = int(time.time() / _START_WINDOW_S)
+    command.request_id = f"interpreter-{record.ready_time.ToMilliseconds()}-{window}"
     # The request to the port must fail if the sandbox has just lost its place.
     command.wait_ready = False
     stream = await commands.open_stream(sandbox, command)

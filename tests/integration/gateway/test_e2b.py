@@ -384,6 +384,10 @@ def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
     run("import os; os.mkdir('out'); open('out/a', 'w').close()")
     assert sandbox.run("echo 1 >>out/a && rm -r out")[0] == 0
 
+    assert gateway.api("POST", f"/sandboxes/{sandbox.id}/pause", {"memory": False}).status == 204
+    assert gateway.api("POST", f"/sandboxes/{sandbox.id}/connect", {}).status == 201
+    assert "variables, imports and functions of earlier cells are lost" in run("x")[0]["text"]
+
     # The URL of a port contains the id. It must not be enough to run code.
     known = {"Host": f"49999-{sandbox.id}.localhost"}
     for path in ("/execute", "/contexts/../execute", "//execute"):

@@ -19,7 +19,8 @@ async def test_the_interpreter_starts_in_a_directory_that_exists(
     monkeypatch.setattr(start, "files", AsyncMock(find=found))
     monkeypatch.setattr(start, "read_record", Mock(return_value=Mock(user=USER)))
     monkeypatch.setattr(commands, "open_stream", stream)
-    for name in ("get_sandbox", "_wait_for_end", "_wait_for_port"):
+    monkeypatch.setattr(start, "get_sandbox", AsyncMock(return_value=pb.Sandbox()))
+    for name in ("_wait_for_end", "_wait_for_port"):
         monkeypatch.setattr(start, name, AsyncMock())
     await start.start_interpreter(Mock(), "sb-1")
     assert stream.call_args.args[1].cwd == directory
