@@ -110,6 +110,8 @@ class SandboxHandle:
     has_unused_disk: bool = False
     #: The journal must be synced up to this position before the sandbox is reported as READY.
     start_position: int = 0
+    #: The epoch whose stop has stored all files in the history; None if this agent knows of none.
+    stored_epoch: int | None = None
     #: Waits until the processes of the sandbox end.
     monitor_task: asyncio.Task[None] | None = None
     #: Why the agent is killing all processes, as a reason code and a message. Otherwise None.

@@ -100,6 +100,8 @@ class Reporter:
         report = build_report(sandbox, phase)
         if handle and handle.record.image.startswith("sha256:") and phase is not Phase.RESTORING:
             report.image_digest = handle.record.image
+        if handle and phase is Phase.STOPPED and handle.stored_epoch == sandbox.epoch:
+            report.has_last_step = True
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:
             report.reason = DATA_UNAVAILABLE
             report.message = handle.failed_read

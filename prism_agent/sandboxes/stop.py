@@ -10,16 +10,18 @@ from prism_agent import limits
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.saved_machine import forget_memory
 from prism_agent.reconciler.actions import Delete, ShortenGrace, Stop
-from prism_agent.reconciler.model import UP, Desired, Phase
+from prism_agent.reconciler.model import UP, Desired, Phase, Sandbox
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import GracePeriod, SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.programs import update_losses
 from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.writer import StepWriter
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.backoff import Backoff
+from prism_contract.errors import PrismError
 from prism_contract.limits import GRACE_S_DEFAULT
 from prism_contract.threads import run_in_thread
 
@@ -30,6 +32,8 @@ _MAIN_SHARE: Final = 0.8
 #: How long SIGTERM waits for the files of a step, which then becomes a gap. A virtual machine can
 #: be slow on purpose, and must not hold up a preemption.
 _FILES_WAIT_S: Final = 300.0
+#: How often a stop that waits for the copy of its last step checks whether it must still wait.
+_COPY_POLL_S: Final = 0.25
 
 
 class StopHandler:
@@ -176,10 +180,18 @@ class StopHandler:
         history.handle.disk.interrupt_copy()
 
     async def _end_history(self, history: Recorder, delete: bool) -> None:
-        """Record the last step."""
+        """Record the last step. A restorable sandbox is STOPPED only when that step has a copy."""
         sandbox = self._state.reconciler.sandboxes[history.handle.record.sandbox_id]
         why = f": {sandbox.message}" if sandbox.message else ""
+        writer = history.writer
+        has_run = not writer.has_ended
+        is_at_rest = not (delete or writer.is_leaving or sandbox.stop_is_failure)
+        writer.appender.is_at_rest = is_at_rest
         await history.ended(("deleted" if delete else "stopped") + why)
+        if is_at_rest and writer.is_restorable:
+            await _wait_for_copy(writer, sandbox)
+            if has_run and not (writer.gap or writer.is_abandoned):
+                history.handle.stored_epoch = sandbox.epoch
 
     def _finish_delete(self, handle: SandboxHandle) -> None:
         state = self._state
@@ -254,6 +266,19 @@ class StopHandler:
                 shortened.cancel()
             for task in ending:
                 task.cancel()
+
+
+async def _wait_for_copy(writer: StepWriter, sandbox: Sandbox) -> None:
+    """Wait until the last step would survive this node, unless the sandbox is given up."""
+    while not (writer.is_abandoned or sandbox.must_be_deleted):
+        try:
+            async with asyncio.timeout(_COPY_POLL_S):
+                return await writer.wait_for_copies()
+        except TimeoutError:
+            continue
+        except (PrismError, OSError):  # the history has a gap, or was removed
+            return None
+    return None
 
 
 def _length_s(handle: SandboxHandle, assigned_s: float) -> float:

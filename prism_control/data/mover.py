@@ -85,11 +85,19 @@ class Mover:
                     machine, monotonic_ms(), self._short_nodes(), running, new_id
                 )
                 running |= {move: group.create_task(self._move(move)) for move in planned}
+                await self._detach()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_INTERVAL_S):
                         await self._wake.wait()
             for task in running.values():
                 task.cancel()
+
+    async def _detach(self) -> None:
+        api = self._api
+        due = api.memory.moves.detachments(api.machine(), monotonic_ms(), api.clock.now_ms())
+        if due:
+            with contextlib.suppress(PrismError):  # a later pass finds these sandboxes again
+                await api.submit_all([(it, 64 * len(it.sandbox_ids)) for it in due])
 
     async def _move(self, move: MoveRow) -> None:
         api = self._api

@@ -81,6 +81,7 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     ),
                     restored_epoch=proto.restored_epoch,
                     restore_failure=sanitize_agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
+                    has_last_step=proto.has_last_step,
                 )
             )
     return tuple(reports)

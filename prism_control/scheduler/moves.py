@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import itertools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple, TypeAlias
@@ -11,8 +12,10 @@ from cachetools import FIFOCache
 
 from prism_contract.backoff import backoff_delay
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
+from prism_control.state.histories import DetachSandboxes
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
+    IDLE_TIMEOUT,
     PREEMPTING,
     SandboxRow,
     SandboxState,
@@ -50,6 +53,17 @@ _WAITING_MAX: Final = 64
 _FAILURES_MAX: Final = 10_000
 #: Items that one message lists. It only counts the others.
 _NAMED_MAX: Final = 5
+
+#: After an idle stop, a restorable sandbox keeps its disk for this time, so that it wakes sooner.
+_DISK_KEPT_MS: Final = 3_600_000
+#: It does not keep it while more than this share of its node's disk is allocated.
+_DISK_SHARE_MAX: Final = 0.75
+#: How often a node that stays is searched for such disks.
+_DISK_CHECK_MS: Final = 60_000
+#: The same for a node that is to be empty.
+_SOURCE_CHECK_MS: Final = 1000
+#: Maximum sandboxes in one `DetachSandboxes`, because a log entry is applied without interruption.
+_DETACHED_MAX: Final = 500
 
 #: The `sandbox_ids` and the `volumes` of a move.
 _MoveKey: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
@@ -150,6 +164,15 @@ class _Cluster:
             views.sort(key=lambda view: not all(map(view.fits, waiting)))
         return views, None if views else "no suitable node has room for it"
 
+    def needs_no_move(self, row: SandboxRow, source: NodeRow) -> bool:
+        """Return whether a stopped sandbox leaves a source without its disk.
+
+        If its owner has stopped it, the disk moves if it can: only a node can serve its files.
+        """
+        if not self.machine.histories.replaces_disk(row):
+            return False
+        return row.reason == IDLE_TIMEOUT or not self.targets(Bundle((row,), ()), source)[0]
+
     def blocking_sandbox(self, bundle: Bundle, node: NodeRow) -> str | None:
         """Return the name of a sandbox that keeps a bundle from moving now, if there is one."""
         version = self.machine.command_version
@@ -205,12 +228,15 @@ class MovePlanner:
 
     Nodes are emptied if they are drained, leave their node group, or are idle nodes of a group.
     A queued sandbox that is saved, or that a drain has stopped, moves to a node with free capacity.
+    A stopped restorable sandbox can also leave without its disk; see `detachments`.
     """
 
     def __init__(self) -> None:
         self._idle_since_ms: dict[str, int] = {}
         #: By the id of a node from which nothing could move: when it is examined again.
         self._skip_until_ms: dict[str, int] = {}
+        #: By node id, and whether the node is to be empty: when `detachments` examines it again.
+        self._next_detach_ms: dict[tuple[str, bool], int] = {}
         self._short_of_space: Collection[str] = ()
         #: By the data to move and the id of the target node.
         self._failures: FIFOCache[tuple[_MoveKey, str], _Failure] = FIFOCache(_FAILURES_MAX)
@@ -255,8 +281,7 @@ class MovePlanner:
             cluster.reserve_capacity(move)
         # Empty idle nodes last: a delay there costs money, but loses no data.
         for source in sorted(cluster.sources.values(), key=lambda node: node.id in cluster.idle):
-            is_early = now_ms - since_ms.get(source.id, now_ms) < cluster.idle.get(source.id, 0)
-            if is_early or source.state is not NodeState.READY:
+            if self._is_early(cluster, source, now_ms) or source.state is not NodeState.READY:
                 continue
             if source.id in self._skip_until_ms or is_full(source):
                 continue
@@ -265,6 +290,8 @@ class MovePlanner:
                 if is_full(source):
                     break
                 if bundle.names in under_way or cluster.blocking_sandbox(bundle, source):
+                    continue
+                if any(cluster.needs_no_move(row, source) for row in bundle.sandboxes):
                     continue
                 target_id = self._choose(bundle, cluster.targets(bundle, source)[0], now_ms)
                 # If the best node is busy, the move waits: from a worse node, the data may have to
@@ -276,6 +303,41 @@ class MovePlanner:
             if not busy[source.id]:
                 self._skip_until_ms[source.id] = now_ms + _SKIP_MS_PER_BUNDLE * len(source_bundles)
         return moves[len(running) :]
+
+    def _is_early(self, cluster: _Cluster, source: NodeRow, now_ms: int) -> bool:
+        """Return whether a source is a node of a group, and has not been idle for long enough."""
+        return now_ms - self._idle_since_ms.get(source.id, now_ms) < cluster.idle.get(source.id, 0)
+
+    def detachments(self, machine: Machine, now_ms: int, wall_ms: int) -> list[DetachSandboxes]:
+        """Return the stopped sandboxes that give up their disks now. Call this after `plan`.
+
+        Args:
+            machine: The replicated state.
+            now_ms: Monotonic time.
+            wall_ms: The time of the cluster's clock.
+        """
+        cluster = _Cluster(machine, self._short_of_space)
+        self._next_detach_ms = {key: it for key, it in self._next_detach_ms.items() if it > now_ms}
+        commands = []
+        for node in machine.nodes():
+            is_source = node.id in cluster.sources and not self._is_early(cluster, node, now_ms)
+            if (key := (node.id, is_source)) in self._next_detach_ms:
+                continue
+            rows = machine.sandboxes_on(node.id)
+            if is_source:
+                due = (row for row in rows if cluster.needs_no_move(row, node))
+            else:
+                is_short = node.id in self._short_of_space or _is_mostly_allocated(machine, node)
+                before_ms = wall_ms if is_short else wall_ms - _DISK_KEPT_MS
+                idle = (it for it in rows if it.reason == IDLE_TIMEOUT and it.end_ms <= before_ms)
+                due = (row for row in idle if machine.histories.replaces_disk(row))
+            sandbox_ids = tuple(row.id for row in itertools.islice(due, _DETACHED_MAX))
+            if sandbox_ids:
+                commands.append(DetachSandboxes(node.id, sandbox_ids))
+            if len(sandbox_ids) < _DETACHED_MAX:
+                pause_ms = _SOURCE_CHECK_MS if is_source else _DISK_CHECK_MS
+                self._next_detach_ms[key] = now_ms + pause_ms + _SKIP_MS_PER_BUNDLE * len(rows)
+        return commands
 
     def _moves_for_waiting(
         self,
@@ -342,6 +404,8 @@ class MovePlanner:
     def _reason_to_stay(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str | None:
         if node.state is NodeState.LOST:
             return "its node is lost"
+        if any(cluster.needs_no_move(row, node) for row in bundle.sandboxes):
+            return None
         views, reason = cluster.targets(bundle, node)
         if reason:
             return reason
@@ -350,6 +414,11 @@ class MovePlanner:
             return f"sandbox {name} must be stopped or deleted first"
         best = min((self._failure(bundle, view) for view in views), key=lambda each: each.attempts)
         return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else None
+
+
+def _is_mostly_allocated(machine: Machine, node: NodeRow) -> bool:
+    """Return whether the disks on a node leave little room for new sandboxes."""
+    return machine.allocated(node.id).disk_bytes > _DISK_SHARE_MAX * node.capacity.disk_bytes
 
 
 def _is_queued(row: SandboxRow) -> bool:

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from prism_contract.errors import PrismError
 from prism_control.state.archive_commands import AnnotateHistory, ArchiverCommand, RemoveHistories
-from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory
+from prism_control.state.histories import DelayHistory, DetachSandboxes, RejectNode, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
@@ -58,6 +58,8 @@ VERSION: Final = 3
 REMOVES_TTL_VERSION: Final = 3
 #: The first command version with `RegisterNode.must_exist`.
 MUST_EXIST_VERSION: Final = 3
+#: The first command version in which a stopped restorable sandbox can be without a node.
+DETACHES_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -240,6 +242,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
         epoch: The epoch of the last start that the agent has carried out.
         restored_epoch: The `epoch` of the last restore that the agent has carried out.
         restore_failure: Why the restore of this `epoch` has failed.
+        has_last_step: It is stopped and restorable, and its last step has exactly its files.
     """
 
     sandbox_id: str
@@ -253,6 +256,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     image_digest: str = ""
     restored_epoch: int = 0
     restore_failure: str = ""
+    has_last_step: bool = False
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -524,6 +528,7 @@ Command: TypeAlias = (
     | ResumeHistory
     | DelayHistory
     | RejectNode
+    | DetachSandboxes
     | RemoveHistories
     | AnnotateHistory
     | ArchiverCommand
@@ -586,6 +591,7 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         ResumeHistory,
         DelayHistory,
         RejectNode,
+        DetachSandboxes,
         *get_args(ArchiverCommand),
         RecordUsage,
         ChangeInstances,

@@ -49,6 +49,8 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str | None:
     mode = owned_downloads(spec.downloads).mode if spec.downloads else Mode.DIRECT
     if mode is Mode.REPLAY:
         return "it replays a recording; create a sandbox with other `--downloads`"
+    if row.detached is not None:
+        return None  # its next node must offer the network
     is_stopped = row.state is SandboxState.STOPPED
     # In other states, the scheduler or the node may be using the spec without the network.
     is_settled = is_stopped or row.state in (SandboxState.READY, SandboxState.PAUSED)

@@ -28,7 +28,7 @@ from prism_control.state import (
 )
 from prism_control.state.commands import Command
 from prism_control.state.events import NodeRemoved, ProjectRemoved, VolumeChanged, VolumeRemoved
-from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory
+from prism_control.state.histories import DelayHistory, DetachSandboxes, RejectNode, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import is_recovering_from_history
@@ -148,6 +148,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     ResumeHistory: history_handlers.resume,
     DelayHistory: history_handlers.delay,
     RejectNode: life_cycle.reject_node,
+    DetachSandboxes: life_cycle.detach_stopped,
     archive_commands.RemoveHistories: archive_handlers.remove,
     archive_commands.AnnotateHistory: archive_handlers.annotate,
     archive_commands.BeginDraft: archive_handlers.begin_draft,

@@ -22,7 +22,7 @@ from prism_control.state.archive import Archive
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.logs import LogRow, LogTable, Phase, PulledImage
 from prism_control.state.model import SandboxRow, SandboxState, is_placed
-from prism_control.state.nodes import NodeRow
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import OnNodeLoss, Pairs, Spec, mounted_by
@@ -168,6 +168,13 @@ class RejectNode(Struct, frozen=True, array_like=True, gc=False, tag=160):
     epoch: int
 
 
+class DetachSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=161):
+    """Takes stopped sandboxes from a node, if their histories have their files. Result: Applied."""
+
+    node_id: str
+    sandbox_ids: tuple[str, ...]
+
+
 class HistoryTable:
     """All histories, and their logs. Only commands may change them."""
 
@@ -220,6 +227,26 @@ class HistoryTable:
     def may_release(self, log: LogRow, before_ms: int) -> bool:
         """Return whether a log is a draft, or all that needed it has expired before a time."""
         return log.is_draft or (0 < log.expire_ms < before_ms and not self.has_rows_in(log))
+
+    def replaces_disk(self, row: SandboxRow) -> bool:
+        """Return whether a sandbox is stopped on a node, and another place has its exact files."""
+        if not (row.has_last_step and row.state is SandboxState.STOPPED and row.node_id):
+            return False
+        if row.spec.volumes or row.spec.private or row.spec.gang:
+            return False  # its place matters to others
+        log = self.logs.rows[self.rows[row.id].streams[-1].log_id]
+        if log.is_damaged or not all(it.pin for it in log.images):
+            return False
+        others = (self._nodes.get(it) for it in log.in_sync.holders if it != row.node_id)
+        return bool(log.in_sync.store) or any(it and it.state is NodeState.READY for it in others)
+
+    def can_go_on(self, row: SandboxRow, node_id: str) -> bool:
+        """Return whether a node can still add steps to the last stream of a sandbox."""
+        logs = (self.logs.rows.get(it.log_id) for it in self.rows[row.id].streams[-1:])
+        return any(
+            log and log.writer == node_id and node_id in log.holders and not log.is_complete
+            for log in logs
+        )
 
     def limit_use(self) -> LimitUse:
         """Return how near the rows are to the limits of `has_room`."""

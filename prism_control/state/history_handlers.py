@@ -55,14 +55,22 @@ def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[st
     if row.restore is not None:
         changes |= {"restore": None, "failed_restore": FailedRestore(row.restore.epoch, why)}
     recovery = replace(row.recovery or Recovery(image=row.spec.image), cause=cause, message=why)
-    node = tables.nodes.get(row.node_id)
-    has_files = row.ready_ms or (not history.streams and history.origin[0].startswith(SNAPSHOT))
-    if has_files and node is not None and (SNAPSHOTS_LABEL, "") in node.labels:
+    if needs_root(tables, row):
         recovery = replace(recovery, needs_root=True)
     # Without a step, the leader must still check that a node has the first files.
     awaits = changes["awaits_history"] = bool(history.streams or history.origin[1])
     changes["recovery"] = recovery if awaits else _recovered(recovery, 0, "")
     return changes | _starting_from(tables, row, *history.origin)
+
+
+def needs_root(tables: Tables, row: SandboxRow) -> bool:
+    """Return whether a sandbox that leaves its node has got files from a node with root."""
+    if row.detached is not None:
+        return row.detached.needs_root
+    history = tables.histories.rows[row.id]
+    node = tables.nodes.get(row.node_id)
+    has_files = row.ready_ms or (not history.streams and history.origin[0].startswith(SNAPSHOT))
+    return bool(has_files) and node is not None and (SNAPSHOTS_LABEL, "") in node.labels
 
 
 def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:

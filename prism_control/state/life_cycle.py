@@ -6,6 +6,7 @@
 4. Start from a `Source`. If the node fails at that, `try_another_node` goes back to step 2.
 
 A sandbox that needs its disk keeps its placement instead: `stop_to_move`, a move, and `restart`.
+A stopped restorable sandbox rests between steps 2 and 3: `detach`, and later `start_anywhere`.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -18,11 +19,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_control.state import history_handlers, restores
-from prism_control.state.histories import RejectNode
+from prism_control.state.commands import DETACHES_VERSION
+from prism_control.state.histories import DetachSandboxes, RejectNode
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     NODE_DRAINED,
+    NODE_LOST,
     DesiredState,
+    Detached,
+    FailedRestore,
     SandboxRow,
     SandboxState,
     Source,
@@ -68,8 +73,12 @@ def is_reclaimed(tables: Tables, node: NodeRow) -> bool:
 
 
 def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, seen_ms: int) -> None:
-    """Mark a sandbox that its node no longer has as LOST, or reschedule it."""
+    """Mark a sandbox that its node no longer has as LOST, or let it go on without that node."""
     state = next_state(row.state, Cause.LOSE)
+    if _stays_stopped_without_node(tables, row):
+        may_return = row.state is SandboxState.STOPPED and reason == NODE_LOST
+        detach(tables, row, Detached(reason, message, may_return=may_return))
+        return
     if can_resume_from_copy(tables, row):
         leave_node(tables, row, reason, message, Transition(Source.SAVED_COPY))
         return
@@ -92,6 +101,53 @@ def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, see
         state_before_loss=None if deleted else row.state,
         end_ms=tables.now_ms,
     )
+
+
+def _stays_stopped_without_node(tables: Tables, row: SandboxRow) -> bool:
+    if tables.command_version < DETACHES_VERSION or row.spec.on_node_loss is not OnNodeLoss.RESTORE:
+        return False
+    return row.state in (SandboxState.STOPPING, SandboxState.STOPPED)
+
+
+def detach(tables: Tables, row: SandboxRow, why: Detached, **changes: object) -> SandboxRow:
+    """Make a restorable sandbox STOPPED without a node. It keeps the reason of its stop."""
+    if row.restore is not None:
+        changes |= {
+            "restore": None,
+            "failed_restore": FailedRestore(row.restore.epoch, why.message),
+        }
+    return tables.update_sandbox(
+        row,
+        state=SandboxState.STOPPED,
+        desired=DesiredState.STOPPED,
+        node_id="",
+        node_name="",
+        end_ms=row.end_ms or tables.now_ms,
+        saved=None,
+        detached=replace(why, needs_root=history_handlers.needs_root(tables, row)),
+        **changes,
+    )
+
+
+def detach_stopped(tables: Tables, command: DetachSandboxes) -> Applied:
+    """Let a node delete the disks of stopped sandboxes that do not need them."""
+    for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
+        if row.node_id == command.node_id and tables.histories.replaces_disk(row):
+            detach(tables, row, _without_fault(row))
+    return Applied()
+
+
+def _without_fault(row: SandboxRow) -> Detached:
+    return Detached("", f"it was stopped, and has left its node {row.node_name!r}")
+
+
+def start_anywhere(tables: Tables, row: SandboxRow) -> SandboxRow:
+    """Start a stopped sandbox from its history. If it still has a disk, that is deleted."""
+    why = row.detached or _without_fault(row)
+    lease_left_ms = max(0, why.lease_end_ms - tables.now_ms)
+    transition = Transition(Source.HISTORY, lease_left_ms=lease_left_ms, was_stopped=True)
+    leave_node(tables, row, why.cause, why.message, transition)
+    return tables.sandboxes[row.id]
 
 
 def evict(
@@ -230,5 +286,7 @@ def _begin_epoch(tables: Tables, row: SandboxRow, changes: Mapping[str, object])
         "end_ms": 0,
         "placement": (),
         "claimed_node_id": "",
+        "has_last_step": False,
+        "detached": None,
     }
     return tables.update_sandbox(row, epoch=row.epoch + 1, **{**usual, **changes})

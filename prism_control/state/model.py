@@ -139,6 +139,10 @@ PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 #: Reason of a sandbox that was stopped because its node is drained, or leaves its node group.
 NODE_DRAINED: Final = "NODE_DRAINED"
+#: Reason of a sandbox that its node has stopped or deleted, because nobody used it.
+IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
+#: Reason of a sandbox whose node is lost.
+NODE_LOST: Final = "NODE_LOST"
 #: Reason of a sandbox that was preempted by a sandbox with a higher priority.
 PREEMPTED: Final = "PREEMPTED"
 #: Reason of a sandbox that waits only for the sandboxes that it has preempted to stop.
@@ -206,6 +210,22 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
     image: str = ""
 
 
+class Detached(Struct, frozen=True, array_like=True, gc=False):
+    """How a stopped restorable sandbox has left its node. It starts from its history.
+
+    Attributes:
+        cause: As in `Recovery`, like `message` and `needs_root`. Empty if there was no fault.
+        may_return: Its lost node has its disk, and gets it back if it returns before a start.
+        lease_end_ms: Until when it may still answer calls on a node that was removed by force.
+    """
+
+    cause: str
+    message: str
+    needs_root: bool = False
+    may_return: bool = False
+    lease_end_ms: int = 0
+
+
 class Source(enum.IntEnum):
     """Where a sandbox gets its files from when it starts on another node."""
 
@@ -223,6 +243,7 @@ class Transition(Struct, frozen=True, array_like=True, gc=False):
         lease_left_ms: For how long the old node may still have a lease, if it was removed by force.
         failed_nodes: The ids of the nodes that could not start it, the latest last.
         failed_starts: How many of these failures were not caused by missing data.
+        was_stopped: It was STOPPED, and is so again if the start fails.
     """
 
     source: Source
@@ -231,6 +252,7 @@ class Transition(Struct, frozen=True, array_like=True, gc=False):
     lease_left_ms: int = 0
     failed_nodes: tuple[str, ...] = ()
     failed_starts: int = 0
+    was_stopped: bool = False
 
 
 #: The states of a sandbox with a `Transition`. Any other state ends the transition.
@@ -252,8 +274,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         desired: The state that the node must establish.
         reason: Stable code that explains FAILED, LOST, STOPPED or DELETED.
         node_id: The node on which the sandbox is placed. Empty if it is PENDING, if it is FAILED
-            and no node has its data, or if it is SAVED and only its copy is left. LOST and DELETED
-            sandboxes keep the id only for information.
+            and no node has its data, if it is SAVED and only its copy is left, or if it is
+            `detached`. LOST and DELETED sandboxes keep the id only for information.
         epoch: Names one run of the sandbox. It rises with each start, on any node. A PENDING
             sandbox already has the epoch of its next start.
         placed_epoch: The epoch in which it was last placed. All later epochs use the disk of that
@@ -286,6 +308,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         awaits_history: It must not start before the leader has read where its history ends.
         next_step: The number of the first step of this placement.
         transition: Set from the time at which it must leave its node until it runs again.
+        has_last_step: It has stopped in this epoch, and its history has exactly its files.
+        detached: Set while it is STOPPED without a node.
     """
 
     id: str
@@ -329,6 +353,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     awaits_history: bool = False
     next_step: int = 0
     transition: Transition | None = None
+    has_last_step: bool = False
+    detached: Detached | None = None
 
     @property
     def is_first_start(self) -> bool:

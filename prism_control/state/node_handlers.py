@@ -37,6 +37,7 @@ from prism_control.state.life_cycle import (
 )
 from prism_control.state.model import (
     NODE_DRAINED,
+    NODE_LOST,
     RESTARTING_STATES,
     SandboxRow,
     SandboxState,
@@ -68,7 +69,6 @@ from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import drop_build_caches
 
-NODE_LOST: Final = "NODE_LOST"
 #: A LOST node is kept for this time, so that operators notice it; then it is removed. A node that
 #: is cordoned or has joined with a token is kept, because operators must see that it can come back.
 LOST_NODE_KEPT_MS: Final = 24 * 3600 * 1000
@@ -258,6 +258,9 @@ def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
         if row.transition is not None and row.awaits_history:
             transition = replace(row.transition, lease_left_ms=node.lease_ms)
             tables.update_sandbox(row, transition=transition)
+        elif row.detached is not None and not row.detached.may_return:  # it was still stopping
+            detached = replace(row.detached, lease_end_ms=tables.now_ms + node.lease_ms)
+            tables.update_sandbox(row, detached=detached)
     if (instance := tables.instances.get(node.name)) is not None:
         stopping = replace(instance, state=InstanceState.STOPPING, change_ms=tables.now_ms)
         tables.instances[node.name] = stopping

@@ -6,6 +6,7 @@ Messages written here are part of the replicated state; see `machine` before you
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Sequence
 from typing import Final
 
@@ -13,6 +14,7 @@ from prism_contract.downloads import parse_version
 from prism_contract.image_names import OTHER_DATA, SHARED, SNAPSHOT, is_cache_volume, split_owner
 from prism_control.state.catalogue import Status
 from prism_control.state.logs import LogRow
+from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import NodeRow, NodeState, ReportedObject, object_store_of
 from prism_control.state.objects import Kind
@@ -37,7 +39,7 @@ class OnlyCopies:
         self._catalogue = tables.catalogue
         self._nodes = tables.nodes
         self._logs = tables.histories.logs
-        self._sandboxes = tables.sandboxes
+        self._tables = tables
         self._unreported = tables.catalogue.unreported()
         #: The local volumes, by the id of their node.
         self._volumes: dict[str, list[VolumeRow]] = {}
@@ -116,8 +118,11 @@ class OnlyCopies:
     def _pinning_nodes(self) -> dict[str, set[str]]:
         """By reference: the ids of the nodes whose sandboxes pin it. Their reports can be late."""
         users: dict[str, set[str]] = {}
-        for row in self._sandboxes.values():
-            if row.pin:
+        tables = self._tables
+        # Stopped sandboxes without a node can be very many. Their histories keep their images.
+        keys = (it for state, it in enumerate(tables.by_state) if state != SandboxState.STOPPED)
+        for key in itertools.chain(*keys, *tables.placed.by_node.values()):
+            if (row := tables.sandboxes[key]).pin:
                 users.setdefault(row.pin, set()).add(row.node_id)
         return users
 

@@ -16,12 +16,14 @@ from msgspec.structs import replace
 
 from prism_control.state import restores
 from prism_control.state.commands import (
+    DETACHES_VERSION,
     Report,
     ReportSandboxes,
 )
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.life_cycle import (
     FAILED_STARTS_MAX,
+    detach,
     evict,
     is_meant_to_run,
     leave_node,
@@ -37,6 +39,7 @@ from prism_control.state.model import (
     RESTARTING_STATES,
     SAVING_STATES,
     DesiredState,
+    Detached,
     ObservedState,
     SandboxRow,
     SandboxState,
@@ -130,6 +133,8 @@ def apply_registration(tables: Tables, node: NodeRow, reports: Sequence[Report])
     for one in reports:
         if one.state is ObservedState.FAILED:
             _recover_failed(tables, node, one)
+        elif one.state is ObservedState.STOPPED:
+            _reattach(tables, node, one)
         _report(tables, node.id, one)
     reported = {(one.sandbox_id, one.placed_epoch) for one in reports}
     for row in tables.placed_on(node.id):
@@ -266,6 +271,12 @@ def _node_failed_start(row: SandboxRow, report: Report) -> bool:
     return report.reason in NODE_FAILURES and row.transition.failed_starts + 1 < FAILED_STARTS_MAX
 
 
+def _failed_to_wake(row: SandboxRow, report: Report) -> bool:
+    """Return whether the start of a stopped sandbox has failed on a new node."""
+    was_stopped = row.transition is not None and row.transition.was_stopped
+    return was_stopped and report.state is ObservedState.FAILED
+
+
 def _is_saved(row: SandboxRow, report: Report) -> bool:
     return report.state is ObservedState.SAVED
 
@@ -351,6 +362,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         end_ms=tables.now_ms if state is SandboxState.DELETED else row.end_ms or tables.now_ms,
         acknowledged=True,
         saved=row.saved if keeps_copy else None,
+        has_last_step=report.has_last_step and tables.command_version >= DETACHES_VERSION,
         image_digest=intern(report.image_digest) or row.image_digest,
     )
 
@@ -408,6 +420,12 @@ def _leave(tables: Tables, row: SandboxRow, report: Report, state: SandboxState)
 
 def _start_elsewhere(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     try_another_node(tables, row, report.reason, report.message[:_MESSAGE_LENGTH_MAX])
+
+
+def _stay_stopped(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
+    """As after a failed start on its own node, the owner can start the sandbox again."""
+    why = Detached(report.reason, f"node {row.node_name!r} could not start it")
+    detach(tables, row, why, reason=report.reason, message=report.message[:_MESSAGE_LENGTH_MAX])
 
 
 def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
@@ -508,6 +526,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
         (_must_leave, _leave),
         (_was_drained_before_arrival, _leave),
         (_node_failed_start, _start_elsewhere),
+        (_failed_to_wake, _stay_stopped),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],
@@ -527,6 +546,19 @@ def _recover_failed(tables: Tables, node: NodeRow, report: Report) -> None:
         and (row.node_name, row.placed_epoch) == (node.name, report.placed_epoch)
     ):
         tables.update_sandbox(row, node_id=node.id)
+
+
+def _reattach(tables: Tables, node: NodeRow, report: Report) -> None:
+    """Give a stopped sandbox back to its node, which has returned with its disk."""
+    row = tables.sandboxes.get(report.sandbox_id)
+    if row is None or row.detached is None or not row.detached.may_return:
+        return
+    is_same_disk = (report.placed_epoch, report.epoch) == (row.placed_epoch, row.epoch)
+    if not (is_same_disk and tables.histories.can_go_on(row, node.id)):
+        return
+    # Its volumes or its private network may be on another node by now.
+    if not row.spec.volumes and row.spec.private is None:
+        tables.update_sandbox(row, node_id=node.id, node_name=node.name, detached=None)
 
 
 def _handle_missing(tables: Tables, row: SandboxRow) -> None:

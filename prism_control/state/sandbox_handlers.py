@@ -21,7 +21,7 @@ from prism_control.state.commands import (
     StartSandbox,
     StopSandbox,
 )
-from prism_control.state.life_cycle import is_reclaimed, restart
+from prism_control.state.life_cycle import is_reclaimed, restart, start_anywhere
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
@@ -42,7 +42,7 @@ from prism_control.state.model import (
     new_sandbox,
     starts_from_saved_copy,
 )
-from prism_control.state.nodes import NodeRow
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.placed import minus
 from prism_control.state.project_handlers import (
     check_isolation,
@@ -171,6 +171,8 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     state = next_state(row.state, Cause.STOP)
     if state is None:
         return wrong_state(row, "stopped")
+    if row.detached is not None:
+        return Ok(row)
     if row.awaits_history or (is_recovering_from_history(row) and not row.ready_ms):
         text = f"sandbox {row.name!r} has not started on its new node yet: stop it when it runs"
         return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
@@ -231,6 +233,8 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
         return refused
     if (refused := _check_saved_quota(tables, row, is_saved=False)) is not None:
         return refused
+    if row.detached is not None or _starts_sooner_elsewhere(tables, row, kept):
+        return Ok(start_anywhere(tables, row))
     if not is_placed(row):
         # Only the copy of the sandbox is left, so it needs a new node.
         pending = SandboxState.PENDING
@@ -252,6 +256,14 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
     return Ok(restart(tables, row))
 
 
+def _starts_sooner_elsewhere(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> bool:
+    """Return whether a sandbox would have to wait for a node whose disk it does not need."""
+    if not tables.histories.replaces_disk(row):
+        return False
+    is_silent = tables.nodes[row.node_id].state is not NodeState.READY
+    return is_silent or _is_drained(tables, row) or not can_start_again(tables, row, kept)
+
+
 def _is_drained(tables: Tables, row: SandboxRow) -> bool:
     """Return whether a start would only cancel the sandbox's move, and be stopped again."""
     node = tables.nodes[row.node_id]
@@ -263,6 +275,9 @@ def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if row.detached is not None:
+        text = f"sandbox {row.name!r} is stopped, and has no node: start it, and then restore it"
+        return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
     state = next_state(row.state, Cause.RESTORE)
     if state is None or not is_placed(row):
         return wrong_state(row, "restored")
@@ -464,6 +479,7 @@ def remove(tables: Tables, row: SandboxRow, grace_ms: int, reason: str, message:
         message=message if reason else "",
         end_ms=tables.now_ms,
         placement=(),
+        detached=None,
     )
 
 

@@ -1,8 +1,8 @@
 """The transition table of sandboxes. A command or a report that is not in the table is refused.
 
 In a few cases the next state also depends on other fields, and the handler decides: a start without
-room on the node (QUEUED), a save that has failed, a saved sandbox that has only its copy left, and
-a LOST sandbox that had been told to stop or to start.
+room on the node (QUEUED), a save that has failed, a saved sandbox that has only its copy left, a
+stopped sandbox that has only its history left, and a LOST sandbox that was told to stop or start.
 """
 
 from __future__ import annotations
@@ -134,6 +134,7 @@ TRANSITIONS: Final[Mapping[SandboxState, Mapping[Cause, SandboxState]]] = {
         _C.RESTORE: _S.STARTING,
         _C.REPORT_STOPPED: _S.STOPPED,
         _C.REPORT_FAILED: _S.FAILED,
+        _C.REMOVE: _S.DELETED,
     },
     _S.QUEUED: {
         **_ON_NODE,

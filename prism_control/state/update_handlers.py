@@ -126,6 +126,8 @@ def _limits_refusal(
     The limits of a sandbox that waits for a place cannot change, because the scheduler may be
     placing it.
     """
+    if row.detached is not None:
+        return None
     node = tables.nodes.get(row.node_id)
     may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
     if not may_change or node is None or row.saved is not None or row.state in SAVING_STATES:

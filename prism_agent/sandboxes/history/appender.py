@@ -100,6 +100,8 @@ class StepAppender:
         self.memory_files: list[str] = []
         #: Whether a restart of the start command would be a loss.
         self.has_start_command = spec.HasField("start_command") and not spec.start_command.stateless
+        #: Whether the next end is a stop that the owner expects, and that loses only programs.
+        self.is_at_rest = False
         self._is_privileged = spec.privileged
         self._last_losses = b""
         #: The number of the last step that has files, or -1.
@@ -180,6 +182,8 @@ class StepAppender:
         if self.memory_files:
             names = map(redactor.text, self.memory_files) if redactor.is_complete else [MORE]
             loss |= Loss(memory_files=limit_programs(names))
+        if self.is_at_rest and pending.step.kind == pb.STEP_KIND_END and not pending.step.gap:
+            loss = Loss()  # a start on this node would not bring them back either
         encoded = b"" if result is None else result.SerializeToString()
         return msgspec.structs.replace(
             record,

@@ -935,6 +935,7 @@ class SandboxReport(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     RESTORED_EPOCH_FIELD_NUMBER: _builtins.int
     RESTORE_FAILURE_FIELD_NUMBER: _builtins.int
+    HAS_LAST_STEP_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     placed_epoch: _builtins.int
@@ -961,6 +962,8 @@ class SandboxReport(_message.Message):
     """Why the agent did not carry out the restore of `epoch`. In that case it has not made that
     start either.
     """
+    has_last_step: _builtins.bool
+    """The sandbox is stopped and restorable, and the last step of its history has exactly its files."""
     def __init__(
         self,
         *,
@@ -975,10 +978,11 @@ class SandboxReport(_message.Message):
         image_digest: _builtins.str = ...,
         restored_epoch: _builtins.int = ...,
         restore_failure: _builtins.str = ...,
+        has_last_step: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "placed_epoch", b"placed_epoch", "reason", b"reason", "restore_failure", b"restore_failure", "restored_epoch", b"restored_epoch", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "has_last_step", b"has_last_step", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "placed_epoch", b"placed_epoch", "reason", b"reason", "restore_failure", b"restore_failure", "restored_epoch", b"restored_epoch", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,87 @@
+"""A stopped restorable sandbox starts on any node, with exactly the files of its stop."""
+
+from pathlib import Path
+
+from prism.node.v1 import node_pb2
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_client import AsyncSandbox
+from tests import needs
+from tests.integration.recoveries import HistoryLab, held, recovered, remove_node
+from tests.rigs.fakes.object_store import ObjectStore
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
+
+#: Adds a line when it is stopped, so only the step of the stop has that line.
+_SERVER = "trap 'echo 2 >> a; exit' TERM; touch up; while :; do sleep 0.05; done"
+
+
+async def with_server(lab: HistoryLab) -> tuple[AsyncSandbox, str]:
+    sandbox, node = await lab.episode(1)
+    await sandbox.files.write("server", _SERVER)
+    await sandbox.exec("sh server >/dev/null 2>&1 & until [ -e up ]; do sleep 0.02; done")
+    return sandbox, node
+
+
+def is_empty(node: node_pb2.Node) -> bool:
+    return not (node.sandboxes or node.only_copies or node.moving or node.staying)
+
+
+async def test_a_stop_waits_for_the_copy_of_its_files_and_the_next_node_reports_no_loss(
+    tmp_path: Path, store: ObjectStore | None
+) -> None:
+    async with HistoryLab(tmp_path, store, 60) as lab:
+        sandbox, node = await with_server(lab)
+        (mute := lab.switch(node, "mute")).touch()
+        stop = await held(sandbox.stop())
+        mute.unlink()
+        await stop
+        await remove_node(lab, node)
+        row = lab.row(sandbox)
+        assert (row.state, row.node_name) == (sandbox_pb2.SANDBOX_STATE_STOPPED, "")
+        await sandbox.start()
+        assert await recovered(sandbox) == "12"
+
+
+async def test_a_lost_node_that_returns_first_gets_its_stopped_sandbox_back(
+    tmp_path: Path, slack: int
+) -> None:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
+        sandbox, node = await with_server(lab)
+        await sandbox.stop()
+        await lab.lose(node)
+        await lab.agents[node].start()
+        wait_for("the sandbox is back", lambda: lab.row(sandbox).node_name == node)
+        assert await sandbox.files.read("a") == "1\n2\n"
+        await sandbox.start()
+        await sandbox.exec("echo 3 >> a", check=True)
+        assert (await sandbox.info()).restored_step is None
+        await lab.lose(node)
+        assert await recovered(sandbox) == "123"
+
+
+async def test_a_node_is_drained_although_no_node_takes_the_disk(
+    tmp_path: Path, store: ObjectStore | None
+) -> None:
+    async with HistoryLab(tmp_path, store, 60) as lab:
+        sandbox, node = await with_server(lab)
+        await sandbox.stop()
+        lab.control.call("CordonNode", node=(other := lab.other(node)))
+        lab.control.call("DrainNode", node=node)
+        wait_for("the sandbox has no node", lambda: not lab.row(sandbox).node_name)
+        lab.control.call("UncordonNode", node=other)
+        wait_for("the node is drained", lambda: is_empty(lab.control.call("GetNode", node=node)))
+        await remove_node(lab, node)
+        await sandbox.start()
+        assert await recovered(sandbox) == "12"
+
+
+async def test_a_delete_does_not_wait_for_the_copy_of_a_stop(tmp_path: Path) -> None:
+    async with HistoryLab(tmp_path, None, 60) as lab:
+        sandbox, node = await with_server(lab)
+        lab.switch(node, "mute").touch()
+        lab.control.call("StopSandbox", sandbox=sandbox.id)
+        await sandbox.delete()
+        deleted = sandbox_pb2.SANDBOX_STATE_DELETED
+        wait_for("it is deleted", lambda: lab.row(sandbox).state == deleted)

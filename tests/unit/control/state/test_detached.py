@@ -1,0 +1,123 @@
+"""Stopped restorable sandboxes, which need no node."""
+
+import pytest
+
+from prism_control.state import commands as c
+from prism_control.state.histories import DetachSandboxes, ResumeHistory
+from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState
+from prism_control.state.nodes import SNAPSHOTS_LABEL
+from prism_control.state.results import Ok, Refused
+from tests.rigs.state_builders import MIB, Driver, create, register, report, restored
+from tests.unit.control.state.histories import first_log, start
+
+START = c.StartSandbox("", b"", "s1")
+STOP = c.StopSandbox("", b"", "s1")
+LOSE = c.LoseNode("n1", "i1", 0)
+DETACH = DetachSandboxes("n1", ("s1",))
+
+
+def running(version: int = c.DETACHES_VERSION) -> Driver:
+    """Return a state in which s1 runs on n1, whose log goes to n2."""
+    state = Driver()
+    state.run(c.RaiseVersion(version), register(labels=((SNAPSHOTS_LABEL, ""),)), register("n2"))
+    start(state, "s1")
+    return state
+
+
+@pytest.fixture
+def state() -> Driver:
+    """s1 has stopped on n1, because it was idle."""
+    state = running()
+    state.report(ObservedState.STOPPED, reason=IDLE_TIMEOUT, has_last_step=True)
+    return state
+
+
+def test_it_outlives_its_node_and_keeps_the_reason_of_its_stop(state: Driver) -> None:
+    state.run(LOSE, c.RemoveNode("n1"))
+    state.run(STOP, after_ms=100 * 24 * 3_600_000)
+    row = restored(state.machine).sandbox("s1")
+    assert (row.state, row.node_id, row.reason) == (SandboxState.STOPPED, "", IDLE_TIMEOUT)
+    assert not state.machine.histories.rows["s1"].expire_ms
+    assert not state.machine.histories.is_written(first_log(state).id), "so the log can complete"
+    row = state.run_one(START).sandbox
+    assert (row.state, row.awaits_history) == (SandboxState.PENDING, True)
+    assert row.recovery.needs_root
+    assert not row.transition.lease_left_ms
+
+
+def test_an_older_log_replays_to_a_lost_sandbox() -> None:
+    state = running(c.DETACHES_VERSION - 1)
+    state.report(ObservedState.STOPPED, has_last_step=True)
+    assert not state.sandbox().has_last_step
+    state.run(LOSE)
+    assert state.sandbox().state is SandboxState.LOST
+
+
+def test_a_start_waits_for_the_lease_of_a_node_that_was_removed_during_the_stop() -> None:
+    state = running()
+    state.run(STOP, c.RemoveNode("n1", force=True))
+    assert state.run_one(START, after_ms=5000).sandbox.transition.lease_left_ms == 10_000
+
+
+@pytest.mark.parametrize("has_last_step", [False, True])
+@pytest.mark.parametrize("obstacle", ["none", "silent", "drained", "full"])
+def test_a_start_keeps_the_disk_unless_it_would_wait_and_the_history_has_all_files(
+    obstacle: str, has_last_step: bool
+) -> None:
+    state = running()
+    state.report(ObservedState.STOPPED, has_last_step=has_last_step)
+    if obstacle == "silent":
+        state.run(c.SuspectNode("n1", "i1", 0))
+    elif obstacle == "drained":
+        state.run(c.DrainNode("n1", 1000))
+    elif obstacle == "full":
+        state.run(create("large", memory_bytes=2048 * MIB))
+        state.place("large")
+    leaves = has_last_step and obstacle != "none"
+    assert state.run_one(START).sandbox.node_id == ("" if leaves else "n1")
+
+
+def test_the_disk_stays_while_no_other_place_has_the_log(state: Driver) -> None:
+    state.run(c.LoseNode("n2", "i1", 0), DETACH)
+    assert state.sandbox().node_id == "n1"
+    state.run(register("n2"), DETACH)
+    assert not state.sandbox().node_id
+
+
+def test_a_late_command_does_not_detach_the_next_stop_without_its_files(state: Driver) -> None:
+    state.run(START)
+    state.report(ObservedState.STOPPED, reason="OUT_OF_MEMORY")
+    state.run(DETACH)
+    assert state.sandbox().node_id == "n1"
+
+
+@pytest.mark.parametrize(
+    ("commands", "node_id"), [((LOSE,), "n1"), ((DETACH, LOSE), ""), ((LOSE, START), "")]
+)
+def test_a_node_gets_back_only_what_it_has_lost_and_nobody_has_started(
+    state: Driver, commands: tuple[c.Command, ...], node_id: str
+) -> None:
+    state.run(*commands, register(reports=(report(ObservedState.STOPPED),)))
+    assert state.sandbox().node_id == node_id
+
+
+def test_it_is_stopped_again_if_its_start_fails(state: Driver) -> None:
+    state.run(DETACH, START)
+    state.place("s1", "n2")
+    ends = ((state.machine.histories.rows["s1"].streams[0].id, 3),)
+    state.run(ResumeHistory("s1", state.sandbox().epoch, ends))
+    state.report(ObservedState.FAILED, reason="SECRET_MISSING")
+    row = state.sandbox()
+    assert (row.state, row.node_id, row.reason) == (SandboxState.STOPPED, "", "SECRET_MISSING")
+    assert state.run_one(START).sandbox.awaits_history
+
+
+def test_without_a_node_it_is_resized_and_deleted_but_not_restored(state: Driver) -> None:
+    state.run(DETACH)
+    resized = state.run_one(c.UpdateSandbox("", b"", "s1", memory_bytes=512 * MIB))
+    assert isinstance(resized, Ok)
+    refused = state.run_one(c.RestoreSandbox("", b"", "s1", "pin"))
+    assert isinstance(refused, Refused)
+    assert "start it" in refused.message
+    assert state.run_one(c.DeleteSandbox("", b"", "s1")).sandbox.state is SandboxState.DELETED
+    assert state.machine.histories.rows["s1"].expire_ms
