@@ -116,6 +116,8 @@ def detach(tables: Tables, row: SandboxRow, why: Detached, **changes: object) ->
             "restore": None,
             "failed_restore": FailedRestore(row.restore.epoch, why.message),
         }
+    if not why.may_return:  # only its disk has needed the snapshot of its last start
+        changes["pin"] = tables.catalogue.image_of(row.pin)
     return tables.update_sandbox(
         row,
         state=SandboxState.STOPPED,

@@ -39,7 +39,10 @@ async def test_a_stop_waits_for_the_copy_of_its_files_and_the_next_node_reports_
         await stop
         await remove_node(lab, node)
         row = lab.row(sandbox)
-        assert (row.state, row.node_name) == (sandbox_pb2.SANDBOX_STATE_STOPPED, "")
+        assert row.state == sandbox_pb2.SANDBOX_STATE_STOPPED
+        assert not row.node_name
+        steps = await lab.prism.history(sandbox.id)
+        assert await steps[-1].snapshot.files.read("a") == "1\n2\n"
         await sandbox.start()
         assert await recovered(sandbox) == "12"
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from prism_contract.image_names import SNAPSHOT
 from prism_control.state import commands as c
 from prism_control.state.histories import DetachSandboxes, ResumeHistory
 from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState
@@ -36,11 +37,14 @@ def test_it_outlives_its_node_and_keeps_the_reason_of_its_stop(state: Driver) ->
     state.run(LOSE, c.RemoveNode("n1"))
     state.run(STOP, after_ms=100 * 24 * 3_600_000)
     row = restored(state.machine).sandbox("s1")
-    assert (row.state, row.node_id, row.reason) == (SandboxState.STOPPED, "", IDLE_TIMEOUT)
+    assert row.state is SandboxState.STOPPED
+    assert not row.node_id
+    assert row.reason == IDLE_TIMEOUT
     assert not state.machine.histories.rows["s1"].expire_ms
     assert not state.machine.histories.is_written(first_log(state).id), "so the log can complete"
     row = state.run_one(START).sandbox
-    assert (row.state, row.awaits_history) == (SandboxState.PENDING, True)
+    assert row.state is SandboxState.PENDING
+    assert row.awaits_history
     assert row.recovery.needs_root
     assert not row.transition.lease_left_ms
 
@@ -101,6 +105,16 @@ def test_a_node_gets_back_only_what_it_has_lost_and_nobody_has_started(
     assert state.sandbox().node_id == node_id
 
 
+def test_it_keeps_no_snapshot_in_the_catalogue_for_a_disk_that_is_gone(state: Driver) -> None:
+    saved = state.save(SNAPSHOT + "base", "n1")
+    state.run(c.RestoreSandbox("", b"", "s1", saved.reference))
+    state.report(ObservedState.STOPPED, restored_epoch=2, has_last_step=True)
+    state.remove(saved)
+    assert saved.reference in state.machine.catalogue.rows
+    state.run(DETACH)
+    assert saved.reference not in state.machine.catalogue.rows
+
+
 def test_it_is_stopped_again_if_its_start_fails(state: Driver) -> None:
     state.run(DETACH, START)
     state.place("s1", "n2")
@@ -108,7 +122,9 @@ def test_it_is_stopped_again_if_its_start_fails(state: Driver) -> None:
     state.run(ResumeHistory("s1", state.sandbox().epoch, ends))
     state.report(ObservedState.FAILED, reason="SECRET_MISSING")
     row = state.sandbox()
-    assert (row.state, row.node_id, row.reason) == (SandboxState.STOPPED, "", "SECRET_MISSING")
+    assert row.state is SandboxState.STOPPED
+    assert not row.node_id
+    assert row.reason == "SECRET_MISSING"
     assert state.run_one(START).sandbox.awaits_history
 
 
