@@ -22,6 +22,10 @@ HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
 BASE_UNAVAILABLE: Final = "base_unavailable"
 #: The reason of a command that has failed after it was held up, because its node had no lease.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+#: The reason of a sandbox that was paused, stopped or deleted because nobody used it.
+IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
+#: Metadata key of an agent's error: the sandbox is idle, and the call has had no effect.
+ASLEEP: Final = "asleep"
 #: The reason of a command that has used more than its `cpu_time`.
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
 #: The reason of a command that has reached its timeout because it had to wait for a CPU, or whose

@@ -14,6 +14,8 @@ from prism_contract.names import NODE_LABEL, shorten
 
 #: Prefix of the labels that make ports public.
 PUBLIC_PORT_LABEL: Final = "public.prism/"
+#: The values of `on_idle` with which an idle sandbox is kept, and the next call wakes it.
+SLEEPS: Final = (pb.ON_IDLE_STOP, pb.ON_IDLE_PAUSE)
 #: Entries of `SandboxSpec.reset`. More are refused.
 _RESETS_MAX: Final = 512
 

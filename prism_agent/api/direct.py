@@ -151,7 +151,9 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         elif isinstance(target, _DiffRequest):
             _resolve_since(target, wanted)
         if caller.metadata_text(caller.metadata.get(), direct.CONFIRM):
-            await context.send_initial_metadata(((direct.CONFIRM, "true"),))
+            # This begins the idle time again: after the confirmation, a refusal would be too late.
+            with self._sandboxes.keep_awake(wanted.sandbox_id):
+                await context.send_initial_metadata(((direct.CONFIRM, "true"),))
         return request, handler
 
     async def _find_running(self, sandbox_id: str) -> WantedSandbox:

@@ -161,30 +161,33 @@ class AgentService(PortService):
         validate_start(start)
         if start.wait_ready:
             await self._sandboxes.ready(start.sandbox)
-        # Finish the iterator if possible: an unfinished generator needs a task that closes it.
-        only_reads = context.is_fully_read and await anext(request_iterator, None) is None
-        if (gate := self._sandboxes.histories.gate(start.sandbox)) is not None:
-            command = GatedCommand(gate, start.received)
-            with closing(command), command.execs.keeping_output(start):
-                async for response in self._exec_gated(command, start, request_iterator, context):
-                    yield response
-            return
-        execs = await self._prepare(start, context)
-        with execs.keeping_output(start):
-            exec_ = await execs.start(start)
-            started = _started_response(exec_)
-            is_complete = start.inline_result and streams.add_result(exec_, started.started)
-            yield started
-            if is_complete:
-                execs.output_was_read(exec_)
-            if is_complete or start.detach:
+        with self._sandboxes.keep_awake(start.sandbox):
+            # Finish the iterator if possible: an unfinished generator needs a task to close it.
+            only_reads = context.is_fully_read and await anext(request_iterator, None) is None
+            if (gate := self._sandboxes.histories.gate(start.sandbox)) is not None:
+                command = GatedCommand(gate, start.received)
+                with closing(command), command.execs.keeping_output(start):
+                    async for response in self._exec_gated(
+                        command, start, request_iterator, context
+                    ):
+                        yield response
                 return
-            if only_reads and not start.skip_unread_output:
-                responses = streams.follow(execs, exec_, 0)
-            else:
-                responses = _stream(execs, exec_, 0, request_iterator, start)
-            async for response in responses:
-                yield response
+            execs = await self._prepare(start, context)
+            with execs.keeping_output(start):
+                exec_ = await execs.start(start)
+                started = _started_response(exec_)
+                is_complete = start.inline_result and streams.add_result(exec_, started.started)
+                yield started
+                if is_complete:
+                    execs.output_was_read(exec_)
+                if is_complete or start.detach:
+                    return
+                if only_reads and not start.skip_unread_output:
+                    responses = streams.follow(execs, exec_, 0)
+                else:
+                    responses = _stream(execs, exec_, 0, request_iterator, start)
+                async for response in responses:
+                    yield response
 
     async def _prepare(self, start: sandbox_pb2.ExecStart, context: Context) -> ExecManager:
         """Return the execs of a sandbox, as soon as it can take a command."""
@@ -228,7 +231,8 @@ class AgentService(PortService):
             raise InvalidArgumentError(
                 "start.after_sequence: must not be negative", field="start.after_sequence"
             )
-        execs = self._sandboxes.execs(start.sandbox, running=False)
+        with self._sandboxes.keep_awake(start.sandbox, running=False):
+            execs = self._sandboxes.execs(start.sandbox, running=False)
         if (gate := self._sandboxes.histories.gate(start.sandbox)) is not None:
             if not start.HasField("received"):
                 start.received.sequence = start.after_sequence
@@ -336,6 +340,8 @@ class AgentService(PortService):
         ids = list(request.sandbox_ids)
         measure = partial(self._sandboxes.measure, ids, with_history=request.with_history)
         usages = await run_for(self._project_of(ids), measure)
+        if len(ids) == 1 and usages and (used_ns := self._sandboxes.last_activity_ns(ids[0])):
+            usages[0].last_activity_time.FromNanoseconds(used_ns)
         if request.with_ports and usages:
             usages[0].ports.extend(await self._sandboxes.find_ports(usages[0].sandbox_id))
             usages[0].agent_start_time.FromNanoseconds(_START_TIME_NS)

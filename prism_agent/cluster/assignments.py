@@ -81,6 +81,7 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
         stream=_to_stream(message.stream) if message.HasField("stream") else None,
         departure=_DEPARTURES.get(message.departure),
         is_evicted=message.is_evicted,
+        resume_count=message.resume_count,
     )
 
 

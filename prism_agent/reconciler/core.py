@@ -185,6 +185,9 @@ class Reconciler(Transitions):
         if new.epoch == sandbox.restored_epoch:
             new = new.restored()  # the leader has not got the report yet
         sandbox.wanted = new
+        is_resumed = new.resume_count != old.resume_count or new.epoch > old.epoch
+        if is_resumed or new.desired is not Desired.RUNNING:
+            sandbox.is_paused_as_idle = False
         actions: list[Action] = []
         has_new_pins = new.pin != old.pin or new.mounted != old.mounted
         if new.expire_time_s != old.expire_time_s or has_new_pins:
@@ -271,6 +274,8 @@ class Reconciler(Transitions):
             return [PrepareRestore(sandbox.sandbox_id, epoch, restore)]
         if sandbox.wanted.epoch <= sandbox.epoch:
             paused = sandbox.phase is Phase.PAUSED and sandbox.wanted.desired is Desired.RUNNING
+            if sandbox.is_paused_as_idle:
+                return []
             return [self._resume(sandbox)] if paused and not self.is_fenced(sandbox.wanted) else []
         match sandbox.phase:
             case Phase.READY | Phase.PAUSED:
@@ -299,6 +304,7 @@ class Reconciler(Transitions):
         sandbox.runtime = runtime
         sandbox.memory_format = memory_format
         sandbox.has_memory = False
+        sandbox.is_paused_as_idle = False
         actions = self._start_next()
         if sandbox.must_be_deleted:
             return actions + self._delete(sandbox)
@@ -460,6 +466,7 @@ class Reconciler(Transitions):
         if sandbox is None or sandbox.phase is not before:
             return []
         sandbox.phase = after
+        sandbox.is_paused_as_idle &= after is Phase.PAUSED
         if sandbox.must_be_deleted:
             return self._delete(sandbox)
         if reason and before is Phase.PAUSING and self.is_fenced(sandbox.wanted):
@@ -547,11 +554,16 @@ class Reconciler(Transitions):
         sandbox.message = message
         return self._delete(sandbox)
 
-    def idled(self, sandbox_id: str, message: str) -> list[Action]:
-        """Stop a sandbox whose idle timeout has passed, without waiting for the leader."""
+    def idled(self, sandbox_id: str, message: str, *, pauses: bool = False) -> list[Action]:
+        """Stop or pause a sandbox whose idle timeout has passed, without waiting for the leader."""
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase is not Phase.READY:
             return []
+        if sandbox.wanted.desired is not Desired.RUNNING or sandbox.awaits_restore:
+            return []  # the leader has other plans for it
+        if pauses:
+            sandbox.is_paused_as_idle = True
+            return [self._pause(sandbox)]
         sandbox.reason = IDLE_TIMEOUT
         sandbox.message = message
         return [self._stop(sandbox)]

@@ -71,7 +71,7 @@ LIMITS_NOT_HELD: Final = "LIMITS_NOT_HELD"
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a sandbox that has ended with the lease of its node, because it was not frozen in time.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
-#: Reason of a sandbox that was stopped or deleted because nobody used it.
+#: Reason of a sandbox that was paused, stopped or deleted because nobody used it.
 IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
 
 
@@ -135,6 +135,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     stream: Stream | None = None
     departure: Departure | None = None
     is_evicted: bool = False
+    resume_count: int = 0
 
     @property
     def is_recovering(self) -> bool:
@@ -190,6 +191,15 @@ class RecordedState(msgspec.Struct):
     restore_failure: str = ""
     #: Its last pause was not requested: the node had no lease.
     is_paused_by_node: bool = False
+    #: It is pausing or paused because nobody used it, and the leader has not resumed it since.
+    is_paused_as_idle: bool = False
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether its idle timeout pauses or stops it, or has done so."""
+        if self.phase in (Phase.STOPPING, Phase.STOPPED):
+            return self.reason == IDLE_TIMEOUT and self.wanted.desired is not Desired.DELETED
+        return self.is_paused_as_idle and self.phase in PAUSE_PHASES
 
     @property
     def is_frozen(self) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Collection, Iterator
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from prism_agent.guest.ports.open_limits import (
     LISTENERS,
     DirectoryCounts,
 )
-from prism_agent.reconciler.model import UP, Phase, Sandbox
+from prism_agent.reconciler.model import UP, Desired, Phase, Sandbox
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.call_scope import CallKind, CallScope, Context
 from prism_agent.sandboxes.execs.context import RunningSandbox
@@ -39,23 +40,28 @@ from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.storage.record import Record
-from prism_contract.causes import Condition
+from prism_contract import direct
+from prism_contract.causes import ASLEEP, Condition
 from prism_contract.errors import (
     DiskFullError,
     NotFoundError,
     NotServedError,
+    PrismError,
     SandboxGoneError,
     SandboxSavedError,
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
-from prism_daemon_base import loop_turns
+from prism_contract.specs import SLEEPS
+from prism_daemon_base import caller, loop_turns
 from prism_daemon_base.capabilities import Capability, explain_unsupported
 from prism_daemon_base.limit_use import LimitUse
 
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
 _ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
+#: Phases that a sandbox passes when it wakes.
+_WAKING: Final = frozenset({Phase.QUEUED, Phase.PULLING, Phase.STARTING, Phase.RESUMING})
 #: Metadata that tells the control node to look up why the sandbox has ended.
 _ENDED_METADATA: Final = {"ended": "true"}
 
@@ -109,6 +115,32 @@ class SandboxAccess:
             WrongStateError: The sandbox is not READY, or its runtime runs nothing.
         """
         return (self._find_ready(sandbox_id) if running else self._find(sandbox_id, None)).execs
+
+    def keep_awake(
+        self, sandbox_id: str, *, running: bool = True
+    ) -> contextlib.AbstractContextManager[None]:
+        """Return a block during which the idle timeout neither stops nor pauses a sandbox.
+
+        Args:
+            sandbox_id: The sandbox.
+            running: Whether the call needs the sandbox to run. Otherwise it may be stopped.
+
+        Raises:
+            PrismError: That has just happened. The control plane wakes it, and repeats the call.
+        """
+        sandbox = self.reconciler.sandboxes.get(sandbox_id)
+        handle = self._state.handles.get(sandbox_id)
+        if sandbox is None or handle is None or handle.spec.on_idle not in SLEEPS:
+            return contextlib.nullcontext()
+        if sandbox.is_asleep and (running or sandbox.phase in UP):
+            raise _asleep_error(sandbox_id)
+        return handle.execs.activity.in_use()
+
+    def last_activity_ns(self, sandbox_id: str) -> int:
+        """Return the wall clock time at which a sandbox was last used; 0 if it is not here."""
+        if (handle := self._state.handles.get(sandbox_id)) is None:
+            return 0
+        return time.time_ns() if handle.execs.busy else handle.execs.activity.last_time_ns()
 
     def moved_s(self, sandbox_id: str) -> float:
         """Return the `Record.moved_s` of a sandbox. Fails like `execs`."""
@@ -198,8 +230,11 @@ class SandboxAccess:
         return handle
 
     def _refuse_saved(self, sandbox_id: str) -> None:
-        """Raise SandboxSavedError if the sandbox is saved. The client's retry wakes it."""
+        """Raise SandboxSavedError if the sandbox is saved or idle. A retry wakes it."""
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
+        # Once the leader knows of a stop, its owner may have confirmed it. Then files can be read.
+        if sandbox is not None and sandbox.is_asleep and sandbox.wanted.desired is Desired.RUNNING:
+            raise _asleep_error(sandbox_id)
         if sandbox is not None and (sandbox.has_memory or sandbox.phase is Phase.SAVING):
             raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
 
@@ -388,6 +423,10 @@ class SandboxAccess:
         runs_on = sandbox.phase is Phase.READY and self.reconciler.is_fenced(sandbox.wanted)
         if phases is not None and (sandbox.is_frozen or runs_on):
             raise SandboxSavedError(f"sandbox {sandbox_id} waits until its node has a lease")
+        if handle is not None and phases is not None and sandbox.phase not in phases:
+            is_waking = sandbox.phase in _WAKING and handle.spec.on_idle in SLEEPS
+            if is_waking or sandbox.is_asleep:
+                raise _asleep_error(sandbox_id)
         if handle is None or (phases is not None and sandbox.phase not in phases):
             raise WrongStateError(
                 f"sandbox {sandbox_id} is {sandbox.phase.value}, not ready"
@@ -448,6 +487,13 @@ class SandboxAccess:
             if sandbox_id in self._state.handles
             and sandbox.phase not in (Phase.DELETED, Phase.FAILED, Phase.QUEUED)
         ]
+
+
+def _asleep_error(sandbox_id: str) -> PrismError:
+    if caller.is_direct():
+        return direct.refusal()
+    text = f"sandbox {sandbox_id} was idle, and does not run yet: repeat the call"
+    return SandboxSavedError(text, metadata={ASLEEP: "true"})
 
 
 def _require_running(running: RunningSandbox | None) -> RunningSandbox:

@@ -54,6 +54,7 @@ class PauseHandler:
             failure = await _error_of(handle.running.guest.freeze())
             if failure is not None:
                 await self._connect(handle)
+                handle.execs.activity.touch()  # or its idle timeout would try again at once
                 state.perform(state.reconciler.pause_failed(record.sandbox_id, failure))
             else:
                 # The supervisor reads this message when it is thawed. It removes the lease: a

@@ -6,7 +6,7 @@ from typing import Final
 from prism.agent.v1 import agent_pb2
 
 from prism_agent import limits
-from prism_agent.reconciler.model import UP, Phase, Sandbox
+from prism_agent.reconciler.model import IDLE_TIMEOUT, UP, Phase, Sandbox
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -62,6 +62,9 @@ def build_report(sandbox: Sandbox, phase: Phase | None = None) -> agent_pb2.Sand
     if sandbox.reason:
         report.reason = sandbox.reason
         report.message = sandbox.message
+    elif sandbox.is_paused_as_idle and sandbox.phase is Phase.PAUSED:
+        report.reason = IDLE_TIMEOUT
+        report.message = "it was not used for its idle timeout"
     return report
 
 
@@ -103,6 +106,8 @@ class Reporter:
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:
             report.reason = DATA_UNAVAILABLE
             report.message = handle.failed_read
+        if handle and handle.execs_or_none and phase in (Phase.PAUSED, Phase.STOPPED):
+            report.last_activity_time.FromNanoseconds(handle.execs.activity.last_time_ns())
         return report
 
     def _can_report_phase(self, sandbox: Sandbox) -> bool:

@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 
-from prism.sandbox.v1.sandbox_pb2 import ON_IDLE_STOP
+from prism.sandbox.v1.sandbox_pb2 import ON_IDLE_PAUSE
 
 from prism_agent.reconciler.actions import Action
 from prism_agent.reconciler.core import Reconciler
@@ -25,6 +25,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_agent.storage.usage_ledger import FILE as LEDGER
 from prism_agent.storage.usage_ledger import UsageLedger
+from prism_contract.specs import SLEEPS
 
 logger = logging.getLogger(__name__)
 
@@ -121,8 +122,10 @@ class AgentState:
         return sandbox.phase in UP or sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _expire(self, sandbox_id: str, reason: str, message: str) -> None:
-        if reason == IDLE_TIMEOUT and self.handles[sandbox_id].spec.on_idle == ON_IDLE_STOP:
-            self.perform(self.reconciler.idled(sandbox_id, message))
+        on_idle = self.handles[sandbox_id].spec.on_idle
+        if reason == IDLE_TIMEOUT and on_idle in SLEEPS:
+            pauses = on_idle == ON_IDLE_PAUSE
+            self.perform(self.reconciler.idled(sandbox_id, message, pauses=pauses))
         else:
             self.perform(self.reconciler.expired(sandbox_id, reason, message))
 

@@ -87,7 +87,7 @@ def change_each(
 
 @command("start", examples=["prismctl start web", "prismctl start web api"])
 def start(settings: Settings, names: Names, wait: Wait = True) -> None:
-    """Start stopped sandboxes again, with the files that they had."""
+    """Start stopped sandboxes again, with the files that they had, or resume paused ones."""
     change_each(settings, names, "starting", sandboxes.start, wait)
 
 

@@ -157,8 +157,8 @@ def info_rows(
     lines += _times(sandbox)
     if spec.HasField("idle_timeout"):
         idle_s = spec.idle_timeout.ToTimedelta().total_seconds()
-        action = ", then it stops" if spec.on_idle == pb.ON_IDLE_STOP else ""
-        lines.append(("Idle timeout", format_duration(idle_s) + action))
+        action = {pb.ON_IDLE_STOP: ", then it stops", pb.ON_IDLE_PAUSE: ", then it pauses"}
+        lines.append(("Idle timeout", format_duration(idle_s) + action.get(spec.on_idle, "")))
     for title, pairs in (
         ("Labels", spec.labels),
         ("Environment", spec.env),
@@ -309,6 +309,7 @@ def _times(sandbox: pb.Sandbox) -> list[tuple[str, str]]:
     lines = [("Created", format_time(sandbox.create_time))]
     for title, moment in (
         ("Ready", sandbox.ready_time),
+        ("Last activity", sandbox.last_activity_time),
         ("Ended", sandbox.end_time),
         ("Expires", sandbox.expire_time),
     ):

@@ -54,6 +54,8 @@ class SandboxInfo:
             the sandbox has its files, and that it lacks.
         on_node_loss: "lost", "reschedule" or "restore", after the defaults were applied.
         unprotected_reason: Why the default "restore" does not apply, such as "it has a volume".
+        last_activity_time: When a command, a file call or a connection last used the sandbox, or
+            when it last started. None in lists, and if the node of a running sandbox is silent.
     """
 
     id: str
@@ -78,6 +80,7 @@ class SandboxInfo:
     lost_programs: list[str] = field(default_factory=list)
     on_node_loss: str = "lost"
     unprotected_reason: str | None = None
+    last_activity_time: datetime | None = None
 
     @classmethod
     def from_proto(cls, sandbox: pb.Sandbox) -> "SandboxInfo":
@@ -109,6 +112,9 @@ class SandboxInfo:
             lost_programs=[*sandbox.lost_programs],
             on_node_loss=enum_name(pb.OnNodeLoss.DESCRIPTOR, on_node_loss).lower(),
             unprotected_reason=sandbox.spec.unprotected_reason or None,
+            last_activity_time=to_datetime(sandbox.last_activity_time)
+            if sandbox.HasField("last_activity_time")
+            else None,
         )
 
 

@@ -42,7 +42,7 @@ class StageOptions(TypedDict, total=False):
     labels: Mapping[str, str]
     ttl: float | str
     idle_timeout: float | str
-    on_idle: Literal["delete", "stop"]
+    on_idle: Literal["delete", "stop", "pause"]
     allow: Sequence[str]
     allow_dns: Sequence[str]
     downloads: str
@@ -110,10 +110,11 @@ class SandboxOptions(StageOptions, total=False):
         labels: Labels, to find sandboxes by.
         ttl: Time to live: after it the cluster deletes the sandbox, whatever happens to this
             program. Default: never.
-        idle_timeout: Time without a running command or an open port after which the cluster
-            deletes or stops the sandbox. Default: never.
-        on_idle: What happens after `idle_timeout`: "delete", the default, or "stop", which keeps
-            the files for `start`.
+        idle_timeout: Time without a command, a file call or a connection to a port, after which
+            `on_idle` happens. A server that only listens does not count. Default: never.
+        on_idle: "delete", the default, which waits for all running commands. Or "stop", which keeps
+            the files, or "pause", which also keeps the programs. These two do not wait for the
+            start command or background commands, and the next call wakes the sandbox.
         allow: Addresses that the sandbox may connect to, such as "203.0.113.0/24:443".
         allow_dns: Names that the sandbox may look up and connect to, such as "*.example.org:443".
         downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.

@@ -414,7 +414,7 @@ class AsyncSandbox(HintsMixin):
     async def info(self) -> SandboxInfo:
         """Return the current state and the properties of the sandbox."""
         await self._wait_for_start()
-        return SandboxInfo.from_proto(await sandboxes.get(self._reference))
+        return SandboxInfo.from_proto(await sandboxes.get(self._reference, with_activity=True))
 
     async def usage(self) -> Usage | None:
         """Return the resource usage of the sandbox on its node so far, also between commands.
@@ -536,10 +536,12 @@ class AsyncSandbox(HintsMixin):
         await (await sandboxes.stop(self._reference)).wait()
 
     async def start(self) -> None:
-        """Start a stopped sandbox again, with its files, and wait until it accepts commands.
+        """Make the sandbox run, and wait until it accepts commands.
+
+        A stopped sandbox starts again with its files, and a paused one is resumed.
 
         Raises:
-            WrongStateError: The sandbox is not stopped.
+            WrongStateError: The sandbox is FAILED, LOST or being deleted.
         """
         await (await sandboxes.start(self._reference)).wait(report_refusals())
 

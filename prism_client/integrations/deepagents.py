@@ -11,7 +11,6 @@ Example:
         print(answer["messages"][-1].text)
 """
 
-from functools import partial
 from typing import Any, Final
 
 from deepagents.backends.protocol import (
@@ -28,7 +27,6 @@ from prism_client.aio.operations import commands
 from prism_client.aio.sandbox import reference_of
 from prism_client.arguments import to_seconds
 from prism_client.integrations.faults import FaultLatch
-from prism_client.integrations.idle import call_awake
 from prism_client.integrations.results import memory_note, with_usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.event_loop import run, run_from_loop
@@ -119,10 +117,7 @@ class PrismSandbox(BaseSandbox):
 
     async def _exec(self, argv: list[str], **options: Any) -> Result:
         with self._faults.guard():
-            call = partial(
-                commands.run, reference_of(self._async), argv, user=self._user, **options
-            )
-            return await call_awake(self._async, call)
+            return await commands.run(reference_of(self._async), argv, user=self._user, **options)
 
     async def _execute(self, command: str, timeout: float | None) -> ExecuteResponse:
         limit = self._command_timeout if timeout is None else timeout

@@ -190,8 +190,9 @@ _ROWS: Final = (
     Option(
         "on_idle",
         "spec.on_idle",
-        kinds.choice(delete=pb.ON_IDLE_DELETE, stop=pb.ON_IDLE_STOP),
-        "What to do after --idle-timeout: delete the sandbox, or stop it and keep its files.",
+        kinds.choice(delete=pb.ON_IDLE_DELETE, stop=pb.ON_IDLE_STOP, pause=pb.ON_IDLE_PAUSE),
+        "What to do after --idle-timeout: delete the sandbox, or stop or pause it until the next "
+        "command, file call or request to a port.",
         default="delete",
         in_run=False,
     ),

@@ -428,10 +428,12 @@ class Sandbox(HintsMixin):
         run(self._async.stop())
 
     def start(self) -> None:
-        """Start a stopped sandbox again, with its files, and wait until it accepts commands.
+        """Make the sandbox run, and wait until it accepts commands.
+
+        A stopped sandbox starts again with its files, and a paused one is resumed.
 
         Raises:
-            WrongStateError: The sandbox is not stopped.
+            WrongStateError: The sandbox is FAILED, LOST or being deleted.
         """
         run(self._async.start())
 

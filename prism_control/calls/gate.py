@@ -3,6 +3,9 @@
 It finds the sandbox, and holds the call while the sandbox starts, wakes or changes its node. If the
 node of a restorable sandbox fails before the first response, the gate makes the call again. The
 node that gets it then decides by the request id whether it has had its effect already.
+
+The gate also wakes a sandbox that its idle timeout has stopped or paused. If that begins while a
+call is on its way, the node refuses the call before any effect, and the gate makes it again.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ from typing import Final, TypeVar
 import grpc
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.causes import Condition
+from prism_contract.causes import ASLEEP, Condition
 from prism_contract.errors import (
     DeadlineError,
     NodeUnreachableError,
@@ -23,10 +26,12 @@ from prism_contract.errors import (
     PrismError,
     SandboxGoneError,
     SandboxSavedError,
+    WrongStateError,
 )
 from prism_contract.limits import SANDBOX_WAIT_S
 from prism_contract.names import NO_WAKE, generate_id
 from prism_contract.rpc.status import RemoteError
+from prism_contract.specs import SLEEPS
 from prism_control.calls import probes, validation
 from prism_control.calls.context import (
     ApiContext,
@@ -43,14 +48,17 @@ from prism_control.calls.waiter import (
     gone_error,
     state_error,
 )
-from prism_control.state.commands import ResumeSandbox
+from prism_control.encoding.rows import spec_proto
+from prism_control.state.commands import ResumeSandbox, StartSandbox
 from prism_control.state.model import (
+    EPOCH_FIRST,
     NODE_DRAINED,
     PREEMPTED,
     RESTARTING_STATES,
     STOPPING_STATES,
     SandboxRow,
     SandboxState,
+    is_asleep,
     is_recovering_from_history,
     is_saved_or_saving,
     lets_calls_finish,
@@ -83,6 +91,12 @@ _CALL_BYTES: Final = 4096
 _REPORT_WAIT_S: Final = 2.0
 #: How often a held call looks for its sandbox, and the pause before it tries the same node again.
 _INTERVAL_S: Final = 0.5
+#: How long a call waits for a resume before it asks again. The sandbox may be idle again by then.
+_RESUME_WAIT_S: Final = 2.0
+#: How long a connection that has woken a sandbox waits for the start command to listen.
+_LISTEN_WAIT_S: Final = 30.0
+#: The pause between two attempts of that connection.
+_LISTEN_PAUSE_S: Final = 0.05
 #: The errors of a node that cannot serve a sandbox now, but may do so later.
 _ABSENT: Final = (NodeUnreachableError.reason, SandboxSavedError.reason)
 
@@ -112,6 +126,8 @@ class Gate:
         self._is_attach = is_attach
         self._waiter = SandboxWaiter(api)
         self._end_s = self.deadline_s(SANDBOX_WAIT_S)
+        #: The loop time until which a closed port may only mean that the sandbox has just woken.
+        self._listen_end_s = 0.0
 
     def deadline_s(self, default_s: float) -> float:
         """Return the deadline of the call as a loop time, or else `default_s` from now."""
@@ -156,6 +172,11 @@ class Gate:
                 row = await self._waiter.wait_arrived(row.id, self._end_s)
         if (states := self._states) is None:
             return row
+        if self._must_wake(row):
+            row = await self._wake_idle(row)
+        elif may_sleep(row) and is_asleep(row) and row.state not in states:
+            with self._waiting(row):
+                row = await self._waiter.wait_if_stopping(row, time_left_s(self._context))
         if (gone := gone_error(row)) is not None:
             raise gone
         if SandboxState.SAVED not in states and is_saved_or_saving(row):
@@ -206,9 +227,82 @@ class Gate:
         await commit(self._api, command, request.ByteSize())
         return sandbox_pb2.Sandbox()
 
+    def _must_wake(self, row: SandboxRow) -> bool:
+        """Return whether the call needs a sandbox that is idle, or that another call is waking."""
+        is_waking = row.state in STARTING and row.epoch > EPOCH_FIRST
+        if self._states is None or not (is_waking or is_asleep(row)) or not may_sleep(row):
+            return False
+        if SandboxState.SAVED in self._states:  # the call needs no programs, unless it follows one
+            return self._is_attach and row.state is SandboxState.PAUSED
+        return True
+
+    async def _wake_idle(self, row: SandboxRow) -> SandboxRow:
+        """Wake an idle sandbox. Return it when it runs, or when it no longer can wake.
+
+        Raises:
+            PrismError: As `wake`.
+        """
+        loop = asyncio.get_running_loop()
+        deadline_s = self.deadline_s(START_WAIT_S)
+        with self._waiting(row):
+            while self._must_wake(row):
+                if row.state is SandboxState.STOPPING:
+                    row = await self._waiter.wait_if_stopping(row, deadline_s - loop.time())
+                elif row.state in STARTING:
+                    row = await self._wait_for_start(row, deadline_s)
+                elif row.state is SandboxState.PAUSED and loop.time() + _INTERVAL_S > self._end_s:
+                    raise _unreachable(row)
+                else:
+                    row = await self._request_start(row)
+        return row
+
+    async def _wait_for_start(self, row: SandboxRow, deadline_s: float) -> SandboxRow:
+        try:
+            row = await self._waiter.wait_ready(row.id, deadline_s)
+        except WrongStateError:
+            latest = self._api.machine().sandbox_by_id(row.id)
+            if latest is None or not is_asleep(latest):
+                raise
+            return latest  # it has run, and is idle again
+        spec = spec_proto(row.spec)
+        # With a readiness check, the node holds connections itself.
+        if spec.HasField("start_command") and not spec.start_command.HasField("ready_check"):
+            self._listen_end_s = asyncio.get_running_loop().time() + _LISTEN_WAIT_S
+        self._end_s = self.deadline_s(SANDBOX_WAIT_S)
+        return row
+
+    async def _request_start(self, row: SandboxRow) -> SandboxRow:
+        if caller.identity.get().only_port is not None:  # as in `wake`
+            raise state_error(row, "READY")
+        request = sandbox_pb2.StartSandboxRequest(
+            sandbox=row.id, request_id=generate_id("rq"), only_if_idle=True
+        )
+        await self._api.forwarder.call(request, self._context, self._start)
+        row = find_exact_sandbox(await latest_machine(self._api, self._context), row.id)
+        if row.state is SandboxState.PAUSED and is_asleep(row):
+            left_s = self._end_s - asyncio.get_running_loop().time()
+            with contextlib.suppress(DeadlineError):
+                await self._waiter.wait_until(
+                    row.id,
+                    lambda it: it is None or not is_asleep(it),
+                    asyncio.get_running_loop().time() + min(left_s, _RESUME_WAIT_S),
+                )
+            row = find_exact_sandbox(self._api.machine(), row.id)
+        return row
+
+    async def _start(
+        self, request: sandbox_pb2.StartSandboxRequest, _left_s: float
+    ) -> sandbox_pb2.Sandbox:
+        fingerprint = validation.fingerprint(request)
+        command = StartSandbox(
+            request.request_id, fingerprint, request.sandbox, current_project(), only_if_idle=True
+        )
+        await commit(self._api, command, request.ByteSize())
+        return sandbox_pb2.Sandbox()
+
     def _is_open(self, row: SandboxRow) -> bool:
         """Return whether the call can go to the node of a sandbox now."""
-        if (states := self._states) is None:
+        if (states := self._states) is None or self._must_wake(row):
             return False
         if is_recovering_from_history(row):
             # A running command may need further calls to finish. But a node that is drained before
@@ -247,13 +341,18 @@ class Gate:
                 return await self._work_while_on_node(row, work, is_silent=is_silent)
             except PrismError as error:
                 cause = await self.explain(row, error)
-            is_late = asyncio.get_running_loop().time() + 2 * _INTERVAL_S >= self._end_s
-            if is_late or not (comes_back(row, cause) and can_repeat()):
+            now_s = asyncio.get_running_loop().time()
+            is_late = now_s + 2 * _INTERVAL_S >= self._end_s
+            is_early = cause.reason == "PORT_CLOSED" and now_s < self._listen_end_s
+            had_no_effect = is_early or ASLEEP in cause.metadata
+            if is_late or not ((had_no_effect or comes_back(row, cause)) and can_repeat()):
                 raise cause
-            caller.note_failed_attempt(began_s)
+            if not had_no_effect:
+                caller.note_failed_attempt(began_s)
             is_silent = cause.reason == NodeUnreachableError.reason
+            pause_s = _LISTEN_PAUSE_S + DEADLINE_MARGIN_S if is_early else _INTERVAL_S
             with self._waiting(row):
-                latest = await self._waiter.wait_changed(row, _INTERVAL_S)
+                latest = await self._waiter.wait_changed(row, pause_s)
             row = await self.hold(latest)
 
     async def stream(
@@ -399,6 +498,11 @@ class Gate:
 def is_restorable(row: SandboxRow) -> bool:
     """Return whether a sandbox goes on from its history after the loss of its node."""
     return row.spec.on_node_loss is OnNodeLoss.RESTORE
+
+
+def may_sleep(row: SandboxRow) -> bool:
+    """Return whether the idle timeout of a sandbox stops or pauses it."""
+    return spec_proto(row.spec).on_idle in SLEEPS
 
 
 def comes_back(row: SandboxRow, cause: PrismError) -> bool:

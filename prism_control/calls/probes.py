@@ -25,13 +25,13 @@ _next_probe_s: Final[WeakKeyDictionary[grpc.aio.Channel, float]] = WeakKeyDictio
 
 
 async def usages(
-    api: ApiContext, row: SandboxRow, *, with_history: bool = False
+    api: ApiContext, row: SandboxRow, *, with_history: bool = False, with_ports: bool = True
 ) -> Sequence[sandbox_pb2.SandboxUsage]:
     """Return the resource usage of a sandbox from its agent; empty if it does not run."""
     if (node := api.machine().node(row.node_id)) is None:
         return ()
     request = sandbox_pb2.MeasureSandboxesRequest(
-        sandbox_ids=[row.id], with_history=with_history, with_ports=True
+        sandbox_ids=[row.id], with_history=with_history, with_ports=with_ports
     )
     try:
         return await _measure(api, node, request)

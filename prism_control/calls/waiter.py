@@ -108,6 +108,16 @@ class SandboxWaiter:
             return row
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 
+    async def wait_if_stopping(self, row: SandboxRow, left_s: float) -> SandboxRow:
+        """Return a sandbox. If it is on its way to STOPPED, wait up to `left_s` for that."""
+        deadline_s = asyncio.get_running_loop().time() + left_s
+        latest = await self.wait_until(
+            row.id, lambda it: it is None or it.state is not SandboxState.STOPPING, deadline_s
+        )
+        if latest is None:
+            raise _not_ready(row.id, latest)
+        return latest
+
     async def wait_started(
         self, sandbox_ids: Iterable[str], deadline_s: float, since_s: float | None = None
     ) -> None:

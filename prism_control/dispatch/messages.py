@@ -56,6 +56,15 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
     )
 
 
+def _activity_ms(proto: agent_pb2.SandboxReport) -> int:
+    """Return the time of a sandbox's last use; 0 if the report has no valid one."""
+    if not proto.HasField("last_activity_time"):
+        return 0
+    time = proto.last_activity_time
+    is_valid = 0 < time.seconds < 1 << 33 and 0 <= time.nanos < 10**9
+    return time.ToMilliseconds() if is_valid else 0
+
+
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:
     """Convert reports and truncate their texts. Skip those with an invalid state or id."""
     reports: list[Report] = []
@@ -81,6 +90,7 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     ),
                     restored_epoch=proto.restored_epoch,
                     restore_failure=sanitize_agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
+                    activity_ms=_activity_ms(proto),
                 )
             )
     return tuple(reports)

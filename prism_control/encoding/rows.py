@@ -278,6 +278,8 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
         proto.resumes = True
     if row.reason in (NODE_DRAINED, PREEMPTED):
         proto.is_evicted = True
+    if row.resume_count:
+        proto.resume_count = row.resume_count
     if row.desired is DesiredState.STOPPED and is_recovering_from_history(row):
         has_time = lets_calls_finish(row)
         proto.departure = agent_pb2.DEPARTURE_WHEN_IDLE if has_time else agent_pb2.DEPARTURE_NOW

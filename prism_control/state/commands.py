@@ -58,6 +58,8 @@ VERSION: Final = 3
 REMOVES_TTL_VERSION: Final = 3
 #: The first command version with `RegisterNode.must_exist`.
 MUST_EXIST_VERSION: Final = 3
+#: The first version with `on_idle`, and in which `StartSandbox` also resumes.
+WAKES_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -148,13 +150,14 @@ class StopSandbox(Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class StartSandbox(Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Starts a STOPPED sandbox again. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
+    """Makes a sandbox run. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
 
     request_id: str
     fingerprint: bytes
     sandbox: str
     project: str = ""
     kept: KeptRoom | None = None
+    only_if_idle: bool = False
 
 
 class RestoreSandbox(Struct, frozen=True, array_like=True, gc=False, tag=140):
@@ -253,6 +256,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     image_digest: str = ""
     restored_epoch: int = 0
     restore_failure: str = ""
+    activity_ms: int = 0
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):

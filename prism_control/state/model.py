@@ -137,6 +137,8 @@ PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 #: Reason of a sandbox that its node has stopped, because the node had no contact with a leader and
 #: the sandbox may be started on another node.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+#: Reason of a sandbox that its node has paused, stopped or deleted, because nobody used it.
+IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
 #: Reason of a sandbox that was stopped because its node is drained, or leaves its node group.
 NODE_DRAINED: Final = "NODE_DRAINED"
 #: Reason of a sandbox that was preempted by a sandbox with a higher priority.
@@ -286,6 +288,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         awaits_history: It must not start before the leader has read where its history ends.
         next_step: The number of the first step of this placement.
         transition: Set from the time at which it must leave its node until it runs again.
+        resume_count: How often a pause was to end; see `Assignment.resume_count` of agents.
+        activity_ms: When it was last used before its pause or stop, by the clock of its node.
     """
 
     id: str
@@ -329,6 +333,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     awaits_history: bool = False
     next_step: int = 0
     transition: Transition | None = None
+    resume_count: int = 0
+    activity_ms: int = 0
 
     @property
     def is_first_start(self) -> bool:
@@ -408,6 +414,13 @@ def has_saved_memory(row: SandboxRow) -> bool:
 def is_saved_or_saving(row: SandboxRow) -> bool:
     """Return whether the memory of a sandbox is saved, or is being saved."""
     return has_saved_memory(row) or row.state in SAVING_STATES
+
+
+def is_asleep(row: SandboxRow) -> bool:
+    """Return whether a sandbox is paused, stopping or stopped, although nobody has asked for it."""
+    if row.state is SandboxState.PAUSED:
+        return row.desired is DesiredState.RUNNING
+    return row.reason == IDLE_TIMEOUT and row.state in (SandboxState.STOPPING, SandboxState.STOPPED)
 
 
 def image_to_start_from(row: SandboxRow) -> str:

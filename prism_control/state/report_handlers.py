@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from prism_control.state import restores
 from prism_control.state.commands import (
+    WAKES_VERSION,
     Report,
     ReportSandboxes,
 )
@@ -30,6 +31,7 @@ from prism_control.state.life_cycle import (
 )
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
+    IDLE_TIMEOUT,
     LEASE_EXPIRED,
     LIMITS_NOT_HELD,
     NODE_DRAINED,
@@ -159,6 +161,10 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     if report.state is ObservedState.SAVED and row.desired is DesiredState.STOPPED:
         # The node will discard the saved memory.
         report = replace(report, state=ObservedState.STOPPED)
+    if tables.command_version < WAKES_VERSION:
+        report = replace(report, activity_ms=0) if report.activity_ms else report
+    elif _is_overruled_idleness(row, report):
+        report = replace(report, reason="", message="")
     state = next_state(row.state, CAUSE_OF_REPORT[report.state])
     if state is None:
         is_current = report.epoch == row.epoch
@@ -169,6 +175,15 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
         if fits is None or fits(row, report):
             action(tables, row, report, state)
             return
+
+
+def _is_overruled_idleness(row: SandboxRow, report: Report) -> bool:
+    """Return whether a command has also paused or stopped a sandbox that its node found idle."""
+    if report.reason != IDLE_TIMEOUT or report.state is ObservedState.DELETED:
+        return False
+    if row.state is SandboxState.LOST:  # the loss has replaced its reason
+        return False
+    return row.desired is not DesiredState.RUNNING and row.reason != IDLE_TIMEOUT
 
 
 class _ReportKind(enum.IntEnum):
@@ -312,6 +327,7 @@ def _record_state(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         acknowledged=True,
         memory_format=intern(report.memory_format) or (row.memory_format if is_starting else ""),
         saved=row.saved if is_starting else None,
+        activity_ms=report.activity_ms,
         image_digest=intern(report.image_digest) or row.image_digest,
     )
 
@@ -351,6 +367,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         end_ms=tables.now_ms if state is SandboxState.DELETED else row.end_ms or tables.now_ms,
         acknowledged=True,
         saved=row.saved if keeps_copy else None,
+        activity_ms=report.activity_ms or row.activity_ms,
         image_digest=intern(report.image_digest) or row.image_digest,
     )
 
@@ -370,6 +387,7 @@ def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         acknowledged=True,
         displaced_by=row.displaced_by if is_queued else "",
         memory_format=intern(report.memory_format),
+        activity_ms=report.activity_ms or row.activity_ms,
         saved=SavedMemory(),
     )
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from prism_contract.limits import GRACE_S_DEFAULT
 from prism_control.state.commands import (
+    WAKES_VERSION,
     CreateSandbox,
     DeleteSandbox,
     ExpireSandboxes,
@@ -25,6 +26,7 @@ from prism_control.state.life_cycle import is_reclaimed, restart
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
+    IDLE_TIMEOUT,
     LIMITS_NOT_HELD,
     NODE_DRAINED,
     PAUSE_FAILURES,
@@ -35,6 +37,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     has_saved_memory,
+    is_asleep,
     is_pending_or_starting,
     is_placed,
     is_recovering_from_history,
@@ -159,6 +162,7 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     # If the sandbox would have run again, clear its reason: it now ends because of this request.
     is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
     clears_reason = _has_temporary_reason(row) or is_interrupted or is_waiting(row)
+    clears_reason |= row.reason == IDLE_TIMEOUT and row.state is SandboxState.STOPPED
     reason, message = ("", "") if clears_reason else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
@@ -168,6 +172,8 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if row.reason == IDLE_TIMEOUT and is_asleep(row) and tables.command_version >= WAKES_VERSION:
+        row = tables.update_sandbox(row, reason="", message="")  # calls no longer wake it
     state = next_state(row.state, Cause.STOP)
     if state is None:
         return wrong_state(row, "stopped")
@@ -208,14 +214,22 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
 def _has_temporary_reason(row: SandboxRow) -> bool:
     """Return whether the reason is about a start or a running sandbox, and not about its end."""
     is_about_run = row.reason == LIMITS_NOT_HELD or bool(_cleared_pause_failure(row))
+    is_about_run |= row.reason == IDLE_TIMEOUT and row.state is SandboxState.PAUSED
     return is_about_run or is_pending_or_starting(row)
 
 
 def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
-    """Request that a STOPPED or SAVED sandbox is started again."""
+    """Request that a sandbox runs: start it again, resume it, or leave it as it is."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if tables.command_version >= WAKES_VERSION:
+        if command.only_if_idle and not is_asleep(row):
+            return Ok(row)
+        if next_state(row.state, Cause.RESUME) is not None:
+            return resume(tables, command)
+        if is_pending_or_starting(row) or row.state in RESTARTING_STATES:
+            return Ok(row)
     return _start(tables, row, command.kept)
 
 
@@ -370,7 +384,7 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
     )
 
 
-def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
+def resume(tables: Tables, command: ResumeSandbox | StartSandbox) -> Ok | Refused:
     """Request that a sandbox with frozen or saved processes is resumed."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is not None and row.state in SAVING_STATES:
@@ -386,7 +400,7 @@ def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
 
 def _set_desired(
     tables: Tables,
-    command: PauseSandbox | ResumeSandbox,
+    command: PauseSandbox | ResumeSandbox | StartSandbox,
     cause: Cause,
     desired: DesiredState,
     action: str,
@@ -397,11 +411,15 @@ def _set_desired(
     state = next_state(row.state, cause)
     if state is None:
         return wrong_state(row, action)
-    if row.desired is desired:
+    changes: dict[str, object] = {**_cleared_pause_failure(row)}
+    has_pause = row.state is SandboxState.PAUSED or row.desired is DesiredState.PAUSED
+    if cause is Cause.RESUME and has_pause and tables.command_version >= WAKES_VERSION:
+        changes["resume_count"] = row.resume_count + 1
+    elif row.desired is desired:
         return Ok(row)
-    return Ok(
-        tables.update_sandbox(row, state=state, desired=desired, **_cleared_pause_failure(row))
-    )
+    elif row.reason == IDLE_TIMEOUT:  # it is now paused on request
+        changes |= {"reason": "", "message": ""}
+    return Ok(tables.update_sandbox(row, state=state, desired=desired, **changes))
 
 
 def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:

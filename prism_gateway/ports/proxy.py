@@ -6,10 +6,11 @@ from functools import partial
 from typing import Final
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations.waking import open_when_ready, wake
+from prism_client.aio.operations.waking import ensure_running, open_when_ready, wake
 from prism_client.aio.watching import READY
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError
+from prism_contract.specs import SLEEPS
 from prism_gateway.cluster import Cluster, get_sandbox
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
@@ -251,9 +252,15 @@ class PortProxy:
         try:
             await connect()
         except PrismError as error:
-            if error.reason != "WRONG_STATE":
+            if error.reason not in ("WRONG_STATE", DeadlineError.reason):
                 raise
             sandbox = await get_sandbox(connection, target.sandbox)
+            if error.reason == DeadlineError.reason:  # a control node may still be waking it
+                if sandbox.spec.on_idle not in SLEEPS:
+                    raise
+                await ensure_running(connection, sandbox)
+                await connect()
+                return
             if await wake(connection, sandbox):
                 await open_when_ready(connect)
             elif sandbox.state == READY:  # another request has woken it meanwhile

@@ -43,6 +43,10 @@ class Activity:
         """Return the time since the last use."""
         return time.monotonic() - self.last_s
 
+    def last_time_ns(self) -> int:
+        """Return the wall clock time of the last use."""
+        return time.time_ns() - int(self.idle_s() * 1e9)
+
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
         """Count the sandbox as used while the context is open."""

@@ -27,6 +27,7 @@ from prism_agent.sandboxes.execs.launch import LISTER
 from prism_agent.sandboxes.execs.meter import Meter
 from prism_agent.sandboxes.execs.table import ExecTable
 from prism_contract.errors import SandboxGoneError
+from prism_contract.specs import SLEEPS
 from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -225,7 +226,7 @@ class ExecTracker(ExecControl):
         is_new = exec_.header is None
         header = exec_.refresh()
         if header is not None and header.state >= State.EXITED:
-            if is_new:
+            if is_new and self._is_use(exec_):
                 self.activity.record_use(header.exit_s)
             self.settle(exec_)
             # If the supervisor still reports it, background processes have its pipes open, or the
@@ -385,11 +386,21 @@ class ExecTracker(ExecControl):
 
     @property
     def busy(self) -> bool:
-        """Whether an exec runs, a client follows an exec, or another call is in progress."""
+        """Whether an exec uses the sandbox, a client follows one, or a call is in progress."""
         return self.activity.in_call or any(
-            (exec_.running or exec_.readers) and not exec_.record.exec_id.startswith(LISTER)
+            (exec_.readers and not exec_.record.exec_id.startswith(LISTER))
+            or (exec_.running and self._is_use(exec_))
             for exec_ in self._table.all()
         )
+
+    def _is_use(self, exec_: Exec) -> bool:
+        """Return whether an exec counts as use of the sandbox while no client follows it."""
+        record = exec_.record
+        if record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
+            return False
+        # A delete would lose the work of any command. A stop or a pause does not wait for servers.
+        ends_by_itself = record.kill_on_disconnect or record.timeout_s > 0
+        return ends_by_itself or self.spec.on_idle not in SLEEPS
 
     def idle_s(self) -> float:
         """Return the time since the sandbox was last used; 0 while it is in use."""
@@ -454,10 +465,11 @@ class ExecTracker(ExecControl):
         # interrupted. After an eviction, its status would pass for the result of its work.
         is_cut_off = self._is_evicted or header.exit_code >= _SIGNAL_EXIT_CODE_MIN
         record.interrupted = header.exit_s >= self._stop_s and is_cut_off
-        if not record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
+        if self._is_use(exec_):
             self.activity.record_use(header.exit_s)
-            if header.has_orphans and self._ended_execs is None:
-                self.orphaned_s = time.monotonic()
+        is_lister = record.exec_id.startswith(LISTER)
+        if header.has_orphans and self._ended_execs is None and not is_lister:
+            self.orphaned_s = time.monotonic()
         exec_.input.close()
         self._metrics.execs_with_result(exec_.result()).inc()
         if not record.detached:

@@ -1,4 +1,4 @@
-"""Creates, finds, starts and deletes one sandbox. A sandbox that fails to start is deleted."""
+"""Creates, finds and deletes one sandbox. A sandbox that fails to start is deleted."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,7 +25,7 @@ from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, may_have_had_effect
 from prism_client.options.apply import name_option
-from prism_contract.errors import AmbiguousError, NotFoundError, PrismError, WrongStateError
+from prism_contract.errors import AmbiguousError, NotFoundError, PrismError
 from prism_contract.names import validate_name
 from prism_contract.repeats import with_request_id
 
@@ -124,25 +124,6 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
     if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
         raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
     return connection, sandbox
-
-
-def is_stopped_as_idle(record: pb.Sandbox) -> bool:
-    """Return whether a sandbox is stopped or stopping because of its `idle_timeout`."""
-    return record.reason == "IDLE_TIMEOUT" and record.spec.on_idle == pb.ON_IDLE_STOP
-
-
-async def start_again(connection: Connection, record: pb.Sandbox) -> pb.Sandbox:
-    """Start a sandbox that is stopped or stopping. Parallel calls may do this at the same time."""
-    epoch = record.epoch
-    stopped = pb.SANDBOX_STATE_STOPPED
-    record = await wait_until(connection, record, stopped, is_enough=lambda it: it.epoch > epoch)
-    try:
-        record = (await sandboxes.start(SandboxRef(connection, record.id))).record
-    except WrongStateError:
-        _, record = await find_sandbox(connection, record.id)
-        if record.epoch == epoch:
-            raise
-    return await wait_until(connection, record, READY)
 
 
 async def delete_sandbox(

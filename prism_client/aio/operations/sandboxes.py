@@ -25,6 +25,7 @@ async def get(
     with_usage: bool = False,
     with_history: bool = False,
     with_explanation: bool = False,
+    with_activity: bool = False,
     stale: bool = False,
     timeout_s: float | None = None,
 ) -> pb.Sandbox:
@@ -34,6 +35,7 @@ async def get(
         with_usage=with_usage,
         with_history=with_history,
         with_explanation=with_explanation,
+        with_activity=with_activity,
         consistency=pb.CONSISTENCY_STALE if stale else pb.CONSISTENCY_UNSPECIFIED,
     )
     return await sandbox.connection.call(
@@ -113,9 +115,9 @@ async def stop(sandbox: SandboxRef, *, grace_period_s: float | None = None) -> T
     return Transition(sandbox.connection, record, stopped, extra_time_s=grace_period_s or 0.0)
 
 
-async def start(sandbox: SandboxRef) -> Transition:
-    """Begin to start a stopped sandbox again."""
-    request = pb.StartSandboxRequest(sandbox=sandbox.id)
+async def start(sandbox: SandboxRef, *, only_if_idle: bool = False) -> Transition:
+    """Begin to make a sandbox run, from any state in which it can."""
+    request = pb.StartSandboxRequest(sandbox=sandbox.id, only_if_idle=only_if_idle)
     record = await sandbox.connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
     return Transition(sandbox.connection, record, READY, (pb.SANDBOX_STATE_STOPPED,))
 

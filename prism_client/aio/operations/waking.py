@@ -1,4 +1,7 @@
-"""Wakes a paused or stopped sandbox for a request: HTTP, ssh or a forwarded port."""
+"""Wakes a paused or stopped sandbox for a request: HTTP, ssh or a forwarded port.
+
+A control node wakes an idle sandbox by itself, except for a caller with a ticket for a port.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -12,9 +15,11 @@ from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.watching import PAUSED, READY, SAVED, get_latest, wait_until
 from prism_client.ports import wakes
 from prism_contract.backoff import Backoff
+from prism_contract.causes import IDLE_TIMEOUT
 from prism_contract.errors import PrismError
 from prism_contract.names import NO_WAKE
 from prism_contract.reasons import has_trait
+from prism_contract.specs import SLEEPS
 
 _Opened = TypeVar("_Opened")
 
@@ -25,6 +30,12 @@ _PROBE_MIN_S: Final = 0.02
 #: The longest such delay. It is short, because a client waits for the connection.
 _PROBE_MAX_S: Final = 0.5
 _STOPPING: Final = pb.SANDBOX_STATE_STOPPING
+_STARTING: Final = (
+    pb.SANDBOX_STATE_PENDING,
+    pb.SANDBOX_STATE_QUEUED,
+    pb.SANDBOX_STATE_SCHEDULED,
+    pb.SANDBOX_STATE_STARTING,
+)
 _ENDED: Final = (
     pb.SANDBOX_STATE_FAILED,
     pb.SANDBOX_STATE_LOST,
@@ -33,8 +44,16 @@ _ENDED: Final = (
 )
 
 
+def is_asleep(sandbox: pb.Sandbox) -> bool:
+    """Return whether the `idle_timeout` of a sandbox stops or pauses it, or has done so."""
+    is_idle = sandbox.reason == IDLE_TIMEOUT and sandbox.state not in _ENDED
+    return is_idle and sandbox.spec.on_idle in SLEEPS
+
+
 def may_wake(sandbox: pb.Sandbox) -> bool:
-    """Return whether a request wakes a sandbox: if it is saved, or has wake-on-request set."""
+    """Return whether a request wakes a sandbox: if it is idle or saved, or has wake-on-request."""
+    if is_asleep(sandbox) or (sandbox.spec.on_idle in SLEEPS and sandbox.state in _STARTING):
+        return True
     labels = sandbox.spec.labels
     is_wanted = wakes(labels) or (sandbox.has_saved_memory and NO_WAKE not in labels.items())
     return is_wanted and sandbox.state not in _ENDED
@@ -53,6 +72,9 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
     Raises:
         PrismError: The cluster refuses to wake the sandbox.
     """
+    if is_asleep(sandbox):
+        started = await sandboxes.start(SandboxRef(connection, sandbox.id), only_if_idle=True)
+        return started.record.state == READY or may_wake(started.record)
     if may_wake(sandbox) and sandbox.state == _STOPPING and not sandbox.has_saved_memory:
         # The cluster refuses a start until the stop has finished.
         sandbox = await wait_until(
@@ -82,7 +104,7 @@ async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
         PrismError: The sandbox does not start running again.
     """
     if sandbox.state != READY and await wake(connection, sandbox):
-        if has_trait(sandbox.reason, "failed_change"):  # from an earlier attempt
+        if has_trait(sandbox.reason, "failed_change") or is_asleep(sandbox):  # it is outdated
             sandbox = await get_latest(connection, sandbox)
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))
 

@@ -25,11 +25,10 @@ from prism_client.aio.operations import commands
 from prism_client.aio.operations.lifecycle import (
     create_sandbox,
     find_sandbox,
-    is_stopped_as_idle,
-    start_again,
 )
 from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.operations.snapshot_files import list_changes
+from prism_client.aio.operations.waking import is_asleep
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import reference_of
 from prism_client.aio.snapshot_files import LETTERS, read_patch
@@ -77,7 +76,7 @@ _INTERPRETERS: Final = {
 }
 
 _WOKEN: Final = (
-    "[The sandbox had stopped because it was idle, and was started again. It has its files, but "
+    "[The sandbox had stopped because it was idle. It has its files, but "
     "its programs have ended, and shell sessions may have lost their directory and variables.]"
 )
 
@@ -415,10 +414,9 @@ class Tools:
         return AsyncSandbox(*await self._locate(sandbox))
 
     async def _locate(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
-        """Find a sandbox, and start it if it has stopped because it was idle."""
+        """Find a sandbox, and tell the model if it has stopped because it was idle."""
         connection, record = await self._look_up(sandbox)
-        if is_stopped_as_idle(record):
-            record = await start_again(connection.to(record), record)
+        if is_asleep(record) and record.spec.on_idle == pb.ON_IDLE_STOP:
             notes.get([]).append(_WOKEN)
         return connection, record
 

@@ -2,9 +2,9 @@
 
 import base64
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from io import BytesIO
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import PIL.Image
 from smolagents.local_python_executor import CodeOutput
@@ -13,12 +13,10 @@ from smolagents.remote_executors import RemotePythonExecutor
 from smolagents.tools import get_tools_definition_code
 from smolagents.utils import AgentError, truncate_content
 
-from prism_client import InvalidArgumentError, PrismError, Sandbox
+from prism_client import InvalidArgumentError, Sandbox
 from prism_client.arguments import to_seconds
 from prism_client.integrations.faults import FaultLatch
-from prism_client.integrations.idle import is_idle_stop, start_if_idle
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError
-from prism_client.sync.event_loop import run
 
 #: Maximum output that an agent gets from one step, as with the local executor of smolagents.
 _OUTPUT_CHARACTERS_MAX: Final = 50_000
@@ -35,7 +33,6 @@ _IDLE_TIMEOUT_S: Final = 3600
 #: smolagents imports these packages for each agent, but needs them only for images and arrays in
 #: answers.
 _OPTIONAL_PACKAGES: Final = frozenset({"PIL", "numpy"})
-_Result = TypeVar("_Result")
 
 
 class PrismExecutor(RemotePythonExecutor):
@@ -106,18 +103,8 @@ class PrismExecutor(RemotePythonExecutor):
         """
         if additional_imports:
             command = [*_PIP, *additional_imports]
-            self._call_awake(lambda: self.sandbox.exec(command, env=_PIP_SETTINGS, check=True))
+            self.sandbox.exec(command, env=_PIP_SETTINGS, check=True)
         return additional_imports
-
-    def _call_awake(self, call: Callable[[], _Result]) -> _Result:
-        """Like `call_awake`, for a blocking call."""
-        try:
-            return call()
-        except PrismError as error:
-            if not is_idle_stop(error):
-                raise
-        run(start_if_idle(self.sandbox._async))
-        return call()
 
     def send_variables(self, variables: dict[str, Any]) -> None:
         """Set variables for the code."""
@@ -151,7 +138,7 @@ class PrismExecutor(RemotePythonExecutor):
         """
         if self._session is None:
             with self._faults.guard():
-                self._session = self._call_awake(lambda: PythonSession(self.sandbox))
+                self._session = PythonSession(self.sandbox)
             # An earlier process has ended, so restore its variables and tools.
             if self._tools:
                 self.send_variables(self._variables)

@@ -50,6 +50,7 @@ from prism_control.calls.gate import (
     STARTING,
     Gate,
     is_restorable,
+    may_sleep,
 )
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto
@@ -71,6 +72,8 @@ _NETWORK_WAIT_MAX_S: Final = 20.0
 _NETWORK_POLL_MIN_S: Final = 0.02
 #: The interval stops growing here, which bounds the delay of the response.
 _NETWORK_POLL_MAX_S: Final = 0.5
+#: The calls that send data before the node has answered.
+_UPLOADS: Final = ("WriteFile", "WriteArchive")
 
 
 def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
@@ -116,7 +119,10 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
         target.sandbox = row.id
         if hasattr(target, "request_id"):
             target.request_id = validation.ensure_request_id(target.request_id)
-        kept = KeptRequests(request, rest) if rest is not None and is_restorable(row) else None
+        if name in _UPLOADS and may_sleep(row):
+            row = await gate.call(row, lambda row: self._touch(row, context))
+        may_repeat = is_restorable(row) or may_sleep(row)
+        kept = KeptRequests(request, rest) if rest is not None and may_repeat else None
 
         def send(row: SandboxRow) -> AsyncGenerator[bytes, None]:
             requests = request
@@ -176,6 +182,12 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     def __init__(self, api: ApiContext) -> None:
         self._api = api
         self._waiter = SandboxWaiter(api)
+
+    async def _touch(self, row: SandboxRow, context: Context) -> SandboxRow:
+        """Begin the idle time of a sandbox again, because a large upload can be sent only once."""
+        request = sandbox_pb2.StatFileRequest(sandbox=row.id, path="/")
+        await only(pass_on(self._call(row, "StatFile", request, context), row.node_name))
+        return row
 
     async def _exec_early(
         self,

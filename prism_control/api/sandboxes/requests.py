@@ -374,7 +374,11 @@ def _grace_ms(request: sandbox_pb2.StopSandboxRequest) -> int:
 def start_command(request: sandbox_pb2.StartSandboxRequest) -> commands.StartSandbox:
     """Return the command for a start request."""
     return commands.StartSandbox(
-        request.request_id, validation.fingerprint(request), request.sandbox, current_project()
+        request.request_id,
+        validation.fingerprint(request),
+        request.sandbox,
+        current_project(),
+        only_if_idle=request.only_if_idle,
     )
 
 

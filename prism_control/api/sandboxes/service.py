@@ -38,7 +38,7 @@ from prism_control.api.sandboxes.restores import check_restore, restore
 from prism_control.api.sandboxes.specs import removes_ttl
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.batching.rates import WatchRates
-from prism_control.calls import validation
+from prism_control.calls import probes, validation
 from prism_control.calls.agent_calls import encode
 from prism_control.calls.context import (
     ApiContext,
@@ -56,9 +56,15 @@ from prism_control.data.histories.first_files import protect_creates
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import WatchEventCache, encode_row
 from prism_control.encoding.rows import sandbox_proto
-from prism_control.state.commands import REMOVES_TTL_VERSION, Command, PauseSandbox, StopSandbox
+from prism_control.state.commands import (
+    REMOVES_TTL_VERSION,
+    Command,
+    PauseSandbox,
+    StartSandbox,
+    StopSandbox,
+)
 from prism_control.state.events import SandboxChanged
-from prism_control.state.model import SandboxRow, starts_from_saved_copy
+from prism_control.state.model import SandboxRow, SandboxState, is_asleep, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
 from prism_daemon_base import caller, tracing
 from prism_daemon_base.grpc_server.relay.groups import GroupMethod
@@ -222,7 +228,7 @@ class SandboxServicer(DataPath):
     async def StartSandbox(
         self, request: sandbox_pb2.StartSandboxRequest, context: Context
     ) -> sandbox_pb2.Sandbox:
-        """Start a stopped sandbox again."""
+        """Make a sandbox run, from any state in which it can."""
         return await self._change(request, context, start_command)
 
     async def RestoreSandbox(
@@ -352,6 +358,8 @@ class SandboxServicer(DataPath):
             if row is not None:
                 if _needs_start(command, row):
                     await self._waiter.wait_if_starting(row, time_left_s(context))
+                if _needs_stop(command, row):
+                    await self._waiter.wait_if_stopping(row, time_left_s(context))
                 check()
             return sandbox_proto(await self._submit(command, request.ByteSize()))
 
@@ -392,6 +400,13 @@ class SandboxServicer(DataPath):
             proto.explanation.extend(explain(machine, row))
         if request.with_usage:
             await self._with_usage(row, proto, with_history=request.with_history)
+        measured = [proto.usage]
+        if request.with_activity and not request.with_usage and row.state is SandboxState.READY:
+            measured = [*await probes.usages(self._api, row, with_ports=False)]
+        if measured and measured[0].HasField("last_activity_time"):
+            proto.last_activity_time.CopyFrom(measured[0].last_activity_time)
+        elif row.activity_ms:
+            proto.last_activity_time.FromMilliseconds(row.activity_ms)
         return proto
 
     async def ListSandboxes(  # type: ignore[override]  # encoded already
@@ -483,3 +498,8 @@ def _needs_start(command: Command, row: SandboxRow) -> bool:
     if isinstance(command, StopSandbox):
         return row.awaits_history or starts_from_saved_copy(row)
     return isinstance(command, PauseSandbox)
+
+
+def _needs_stop(command: Command, row: SandboxRow) -> bool:
+    """Return whether a change would be refused during a stop."""
+    return isinstance(command, StartSandbox) and (is_asleep(row) or not command.only_if_idle)

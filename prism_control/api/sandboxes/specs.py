@@ -272,7 +272,8 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
 def _check_on_idle(proto: sandbox_pb2.SandboxSpec) -> "sandbox_pb2.OnIdle.ValueType":
     if proto.on_idle not in sandbox_pb2.OnIdle.values():
         raise InvalidArgumentError(
-            f"spec.on_idle: must be DELETE or STOP, not {proto.on_idle}", field="spec.on_idle"
+            f"spec.on_idle: must be DELETE, STOP or PAUSE, not {proto.on_idle}",
+            field="spec.on_idle",
         )
     if proto.on_idle and not proto.HasField("idle_timeout"):
         raise InvalidArgumentError("spec.on_idle: give an idle timeout too", field="spec.on_idle")

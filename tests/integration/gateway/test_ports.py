@@ -298,6 +298,28 @@ async def test_a_request_wakes_a_paused_sandbox(setup: Setup) -> None:
     await until(is_ready)
 
 
+@pytest.mark.parametrize("on_idle", ["stop", "pause"])
+async def test_a_signed_link_wakes_an_idle_sandbox(setup: Setup, on_idle: str) -> None:
+    options = {
+        "idle_timeout": 0.5,
+        "on_idle": on_idle,
+        "start_command": ["python3", "-m", "http.server", str(PORT)],
+        "ready_check": PORT,
+    }
+    async with AsyncSandbox(*await create_sandbox(setup.connection, "host", options)) as sandbox:
+        own = dataclasses.replace(setup, sandbox=sandbox)
+        path = f"/?prism-ticket={await own.ticket()}"
+
+        async def is_asleep() -> bool:
+            return (await sandbox.info()).state in ("STOPPED", "PAUSED")
+
+        await until(is_asleep)
+        assert own.get().status == 401
+        assert await is_asleep()
+        with ThreadPoolExecutor(4) as pool:
+            assert [it.status for it in pool.map(own.get, [path] * 4)] == [200] * 4
+
+
 async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
     secret = create(setup.node, "short", access_pb2.ROLE_USER, by=setup.operator, project="blue")
     connection = Connection(dataclasses.replace(setup.connection.config, token=secret))

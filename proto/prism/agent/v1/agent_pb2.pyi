@@ -709,6 +709,7 @@ class Assignment(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
     IS_EVICTED_FIELD_NUMBER: _builtins.int
+    RESUME_COUNT_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     placed_epoch: _builtins.int
@@ -739,6 +740,10 @@ class Assignment(_message.Message):
     is_evicted: _builtins.bool
     """Whether a drain or a preemption ends the sandbox. Then each command that still runs counts as
     interrupted, even if it handles SIGTERM and exits normally.
+    """
+    resume_count: _builtins.int
+    """Changes with each request to resume the sandbox. That ends a pause for its `idle_timeout`,
+    during which `desired` stays RUNNING.
     """
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
@@ -795,10 +800,11 @@ class Assignment(_message.Message):
         stream: Global___Stream | None = ...,
         departure: Global___Departure.ValueType = ...,
         is_evicted: _builtins.bool = ...,
+        resume_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "recovery", b"recovery", "restore", b"restore", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "desired", b"desired", "epoch", b"epoch", "expire_time", b"expire_time", "grace_period", b"grace_period", "is_evicted", b"is_evicted", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "placed_epoch", b"placed_epoch", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departure", b"departure", "desired", b"desired", "epoch", b"epoch", "expire_time", b"expire_time", "grace_period", b"grace_period", "is_evicted", b"is_evicted", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "placed_epoch", b"placed_epoch", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resume_count", b"resume_count", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -935,6 +941,7 @@ class SandboxReport(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     RESTORED_EPOCH_FIELD_NUMBER: _builtins.int
     RESTORE_FAILURE_FIELD_NUMBER: _builtins.int
+    LAST_ACTIVITY_TIME_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     placed_epoch: _builtins.int
@@ -961,6 +968,10 @@ class SandboxReport(_message.Message):
     """Why the agent did not carry out the restore of `epoch`. In that case it has not made that
     start either.
     """
+    @_builtins.property
+    def last_activity_time(self) -> _timestamp_pb2.Timestamp:
+        """For a paused or stopped sandbox: when it was last used."""
+
     def __init__(
         self,
         *,
@@ -975,10 +986,11 @@ class SandboxReport(_message.Message):
         image_digest: _builtins.str = ...,
         restored_epoch: _builtins.int = ...,
         restore_failure: _builtins.str = ...,
+        last_activity_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_activity_time", b"last_activity_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "placed_epoch", b"placed_epoch", "reason", b"reason", "restore_failure", b"restore_failure", "restored_epoch", b"restored_epoch", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "image_digest", b"image_digest", "last_activity_time", b"last_activity_time", "memory_format", b"memory_format", "message", b"message", "placed_epoch", b"placed_epoch", "reason", b"reason", "restore_failure", b"restore_failure", "restored_epoch", b"restored_epoch", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

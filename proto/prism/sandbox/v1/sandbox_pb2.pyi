@@ -227,8 +227,12 @@ class _OnIdleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnIdle.ValueTy
     ON_IDLE_DELETE: _OnIdle.ValueType  # 1
     """The sandbox is deleted with its files."""
     ON_IDLE_STOP: _OnIdle.ValueType  # 2
-    """The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files, and StartSandbox
-    starts it again.
+    """The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files. The next command,
+    file call or connection to a port starts it again.
+    """
+    ON_IDLE_PAUSE: _OnIdle.ValueType  # 3
+    """The sandbox becomes PAUSED with the reason IDLE_TIMEOUT. It keeps its programs and their
+    memory. The next command, file call or connection to a port resumes it.
     """
 
 class OnIdle(_OnIdle, metaclass=_OnIdleEnumTypeWrapper):
@@ -239,8 +243,12 @@ ON_IDLE_UNSPECIFIED: OnIdle.ValueType  # 0
 ON_IDLE_DELETE: OnIdle.ValueType  # 1
 """The sandbox is deleted with its files."""
 ON_IDLE_STOP: OnIdle.ValueType  # 2
-"""The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files, and StartSandbox
-starts it again.
+"""The sandbox becomes STOPPED with the reason IDLE_TIMEOUT. It keeps its files. The next command,
+file call or connection to a port starts it again.
+"""
+ON_IDLE_PAUSE: OnIdle.ValueType  # 3
+"""The sandbox becomes PAUSED with the reason IDLE_TIMEOUT. It keeps its programs and their
+memory. The next command, file call or connection to a port resumes it.
 """
 Global___OnIdle: _TypeAlias = OnIdle  # noqa: Y015
 
@@ -1381,7 +1389,9 @@ class SandboxSpec(_message.Message):
 
     @_builtins.property
     def idle_timeout(self) -> _duration_pb2.Duration:
-        """Time without a running command or an open port connection after which `on_idle` happens.
+        """Time without a command, a file call or a connection to a port after which `on_idle` happens.
+        Each running command prevents a delete. It prevents a stop or a pause only while a client reads
+        its output, or if it has a timeout or ON_DISCONNECT_KILL.
         Does not apply to a PAUSED sandbox. If not set, there is no such limit.
         """
 
@@ -1592,6 +1602,7 @@ class Sandbox(_message.Message):
     RECOVERIES_FIELD_NUMBER: _builtins.int
     LOST_PROGRAMS_FIELD_NUMBER: _builtins.int
     WAIT_REASON_FIELD_NUMBER: _builtins.int
+    LAST_ACTIVITY_TIME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
@@ -1702,6 +1713,13 @@ class Sandbox(_message.Message):
         when the sandbox is READY. Empty if the programs were resumed with their memory.
         """
 
+    @_builtins.property
+    def last_activity_time(self) -> _timestamp_pb2.Timestamp:
+        """When a command, a file call or a connection to a port last used the sandbox, or when it last
+        started, by the clock of its node. Set only by GetSandbox. For a running sandbox, that needs
+        `with_activity` or `with_usage`, and an answer of the node.
+        """
+
     def __init__(
         self,
         *,
@@ -1735,10 +1753,11 @@ class Sandbox(_message.Message):
         recoveries: _builtins.int = ...,
         lost_programs: _abc.Iterable[_builtins.str] | None = ...,
         wait_reason: _builtins.str = ...,
+        last_activity_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "restored_step", b"restored_step", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_activity_time", b"last_activity_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "restored_step", b"restored_step", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "epoch", b"epoch", "expire_time", b"expire_time", "explanation", b"explanation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "epoch", b"epoch", "expire_time", b"expire_time", "explanation", b"explanation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_activity_time", b"last_activity_time", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__restored_step: _TypeAlias = _typing.Literal["restored_step"]  # noqa: Y015
     _WhichOneofArgType__restored_step: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step"]  # noqa: Y015
@@ -1767,6 +1786,7 @@ class SandboxUsage(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     AGENT_START_TIME_FIELD_NUMBER: _builtins.int
     PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    LAST_ACTIVITY_TIME_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     memory_bytes: _builtins.int
@@ -1821,6 +1841,10 @@ class SandboxUsage(_message.Message):
         names. Set by the same calls as `ports`.
         """
 
+    @_builtins.property
+    def last_activity_time(self) -> _timestamp_pb2.Timestamp:
+        """As in Sandbox. Set if only one sandbox is measured."""
+
     def __init__(
         self,
         *,
@@ -1837,10 +1861,11 @@ class SandboxUsage(_message.Message):
         network: Global___Network | None = ...,
         agent_start_time: _timestamp_pb2.Timestamp | None = ...,
         peak_memory_bytes: _builtins.int | None = ...,
+        last_activity_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "processes", b"processes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "processes", b"processes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "history", b"history", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "ports", b"ports", "processes", b"processes", "sandbox_id", b"sandbox_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "history", b"history", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "ports", b"ports", "processes", b"processes", "sandbox_id", b"sandbox_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_bytes: _TypeAlias = _typing.Literal["disk_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_bytes: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes"]  # noqa: Y015
@@ -2200,6 +2225,7 @@ class GetSandboxRequest(_message.Message):
     WITH_USAGE_FIELD_NUMBER: _builtins.int
     WITH_HISTORY_FIELD_NUMBER: _builtins.int
     WITH_EXPLANATION_FIELD_NUMBER: _builtins.int
+    WITH_ACTIVITY_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or name of the sandbox, or a unique prefix of either."""
     consistency: Global___Consistency.ValueType
@@ -2212,6 +2238,10 @@ class GetSandboxRequest(_message.Message):
     """If true, `usage` includes its `history`."""
     with_explanation: _builtins.bool
     """If true, the response includes `explanation`."""
+    with_activity: _builtins.bool
+    """If true, the node of a running sandbox is asked for `last_activity_time`. The call waits up to
+    2 s for the node to respond.
+    """
     def __init__(
         self,
         *,
@@ -2220,10 +2250,11 @@ class GetSandboxRequest(_message.Message):
         with_usage: _builtins.bool = ...,
         with_history: _builtins.bool = ...,
         with_explanation: _builtins.bool = ...,
+        with_activity: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "sandbox", b"sandbox", "with_explanation", b"with_explanation", "with_history", b"with_history", "with_usage", b"with_usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "sandbox", b"sandbox", "with_activity", b"with_activity", "with_explanation", b"with_explanation", "with_history", b"with_history", "with_usage", b"with_usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2648,19 +2679,23 @@ class StartSandboxRequest(_message.Message):
 
     SANDBOX_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ONLY_IF_IDLE_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     request_id: _builtins.str
     """Optional idempotency key."""
+    only_if_idle: _builtins.bool
+    """If true, the sandbox changes only if its `idle_timeout` has stopped or paused it."""
     def __init__(
         self,
         *,
         sandbox: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        only_if_idle: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_if_idle", b"only_if_idle", "request_id", b"request_id", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

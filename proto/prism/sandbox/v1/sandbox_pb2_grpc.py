@@ -275,6 +275,9 @@ class SandboxServiceServicer(object):
     def StartSandbox(self, request, context):
         """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
         capacity, the sandbox is QUEUED until there is enough.
+
+        A PAUSED or SAVED sandbox is resumed. For a STOPPING one, the call first waits for the end of
+        the stop. A sandbox that runs, or is about to, does not change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -71,6 +71,9 @@ class SandboxServiceStub:
     StartSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.StartSandboxRequest, _sandbox_pb2.Sandbox]
     """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
     capacity, the sandbox is QUEUED until there is enough.
+
+    A PAUSED or SAVED sandbox is resumed. For a STOPPING one, the call first waits for the end of
+    the stop. A sandbox that runs, or is about to, does not change.
     """
     RestoreSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]
     """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
@@ -213,6 +216,9 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     StartSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.StartSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
     capacity, the sandbox is QUEUED until there is enough.
+
+    A PAUSED or SAVED sandbox is resumed. For a STOPPING one, the call first waits for the end of
+    the stop. A sandbox that runs, or is about to, does not change.
     """
     RestoreSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
@@ -412,6 +418,9 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
         """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
         capacity, the sandbox is QUEUED until there is enough.
+
+        A PAUSED or SAVED sandbox is resumed. For a STOPPING one, the call first waits for the end of
+        the stop. A sandbox that runs, or is about to, does not change.
         """
 
     @_abc_1.abstractmethod
