@@ -60,6 +60,8 @@ REMOVES_TTL_VERSION: Final = 3
 MUST_EXIST_VERSION: Final = 3
 #: The first command version in which a stopped restorable sandbox can be without a node.
 DETACHES_VERSION: Final = 3
+#: The first version with `on_idle`, and in which `StartSandbox` also resumes.
+WAKES_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -150,13 +152,14 @@ class StopSandbox(Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class StartSandbox(Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Starts a STOPPED sandbox again. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
+    """Makes a sandbox run. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
 
     request_id: str
     fingerprint: bytes
     sandbox: str
     project: str = ""
     kept: KeptRoom | None = None
+    only_if_idle: bool = False
 
 
 class RestoreSandbox(Struct, frozen=True, array_like=True, gc=False, tag=140):
@@ -257,6 +260,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     restored_epoch: int = 0
     restore_failure: str = ""
     has_last_step: bool = False
+    activity_ms: int = 0
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):

@@ -137,10 +137,10 @@ PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 #: Reason of a sandbox that its node has stopped, because the node had no contact with a leader and
 #: the sandbox may be started on another node.
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+#: Reason of a sandbox that its node has paused, stopped or deleted, because nobody used it.
+IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
 #: Reason of a sandbox that was stopped because its node is drained, or leaves its node group.
 NODE_DRAINED: Final = "NODE_DRAINED"
-#: Reason of a sandbox that its node has stopped or deleted, because nobody used it.
-IDLE_TIMEOUT: Final = "IDLE_TIMEOUT"
 #: Reason of a sandbox whose node is lost.
 NODE_LOST: Final = "NODE_LOST"
 #: Reason of a sandbox that was preempted by a sandbox with a higher priority.
@@ -310,6 +310,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         transition: Set from the time at which it must leave its node until it runs again.
         has_last_step: It has stopped in this epoch, and its history has exactly its files.
         detached: Set while it is STOPPED without a node.
+        resume_count: How often a pause was to end; see `Assignment.resume_count` of agents.
+        activity_ms: When it was last used before its pause or stop, by the clock of its node.
     """
 
     id: str
@@ -355,6 +357,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     transition: Transition | None = None
     has_last_step: bool = False
     detached: Detached | None = None
+    resume_count: int = 0
+    activity_ms: int = 0
 
     @property
     def is_first_start(self) -> bool:
@@ -434,6 +438,13 @@ def has_saved_memory(row: SandboxRow) -> bool:
 def is_saved_or_saving(row: SandboxRow) -> bool:
     """Return whether the memory of a sandbox is saved, or is being saved."""
     return has_saved_memory(row) or row.state in SAVING_STATES
+
+
+def is_asleep(row: SandboxRow) -> bool:
+    """Return whether a sandbox is paused, stopping or stopped, although nobody has asked for it."""
+    if row.state is SandboxState.PAUSED:
+        return row.desired is DesiredState.RUNNING
+    return row.reason == IDLE_TIMEOUT and row.state in (SandboxState.STOPPING, SandboxState.STOPPED)
 
 
 def image_to_start_from(row: SandboxRow) -> str:
