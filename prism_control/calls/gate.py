@@ -185,6 +185,10 @@ class Gate:
             if not self._is_attach:
                 raise state_error(row, "READY")
             return row
+        if row.detached is not None:
+            error = state_error(row)
+            error.message += ". No node has its disk, so start it first"
+            raise error
         if self._is_open(row) or await self._runs_already(row):
             return row
         if is_restorable(row) and (row.state in RESTARTING_STATES or row.displaced_by):
@@ -232,6 +236,8 @@ class Gate:
         is_waking = row.state in STARTING and row.epoch > EPOCH_FIRST
         if self._states is None or not (is_waking or is_asleep(row)) or not may_sleep(row):
             return False
+        if self._states is HAS_DISK and not row.node_id:  # a start gives it a disk again
+            return True
         if SandboxState.SAVED in self._states:  # the call needs no programs, unless it follows one
             return self._is_attach and row.state is SandboxState.PAUSED
         return True
@@ -302,7 +308,7 @@ class Gate:
 
     def _is_open(self, row: SandboxRow) -> bool:
         """Return whether the call can go to the node of a sandbox now."""
-        if (states := self._states) is None or self._must_wake(row):
+        if (states := self._states) is None or row.detached or self._must_wake(row):
             return False
         if is_recovering_from_history(row):
             # A running command may need further calls to finish. But a node that is drained before
@@ -407,7 +413,7 @@ class Gate:
         def look() -> None:
             nonlocal timer
             latest = self._api.machine().sandbox_by_id(row.id)
-            if latest is None or latest.placed_epoch != row.placed_epoch:
+            if latest is None or latest.detached or latest.placed_epoch != row.placed_epoch:
                 watch.reschedule(0)
             else:
                 timer = loop.call_later(_INTERVAL_S, look)
@@ -511,7 +517,9 @@ def comes_back(row: SandboxRow, cause: PrismError) -> bool:
 
 
 def _has_moved(before: SandboxRow, row: SandboxRow) -> bool:
-    """Return whether a restorable sandbox is on its way to another node, or has arrived there."""
+    """Return whether a restorable sandbox has left its node, or is about to."""
+    if row.detached is not None:
+        return before.detached is None
     has_arrived = row.placed_epoch != before.placed_epoch and row.state in HAS_PROCESSES
     return is_recovering_from_history(row) or (has_arrived and is_restorable(row))
 

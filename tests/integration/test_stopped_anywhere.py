@@ -2,12 +2,14 @@
 
 from pathlib import Path
 
+import pytest
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client import AsyncSandbox
+from prism_client import AsyncSandbox, WrongStateError
 from tests import needs
 from tests.integration.recoveries import HistoryLab, held, recovered, remove_node
+from tests.integration.replication import replicated
 from tests.rigs.fakes.object_store import ObjectStore
 from tests.rigs.waiting import wait_for
 
@@ -20,6 +22,7 @@ _SERVER = "trap 'echo 2 >> a; exit' TERM; touch up; while :; do sleep 0.05; done
 async def with_server(lab: HistoryLab) -> tuple[AsyncSandbox, str]:
     sandbox, node = await lab.episode(1)
     await sandbox.files.write("server", _SERVER)
+    (await sandbox.start_exec("sleep 900")).disconnect()
     await sandbox.exec("sh server >/dev/null 2>&1 & until [ -e up ]; do sleep 0.02; done")
     return sandbox, node
 
@@ -41,6 +44,8 @@ async def test_a_stop_waits_for_the_copy_of_its_files_and_the_next_node_reports_
         row = lab.row(sandbox)
         assert row.state == sandbox_pb2.SANDBOX_STATE_STOPPED
         assert not row.node_name
+        with pytest.raises(WrongStateError, match="start it first"):
+            await sandbox.files.read("a")
         steps = await lab.prism.history(sandbox.id)
         assert await steps[-1].snapshot.files.read("a") == "1\n2\n"
         await sandbox.start()
@@ -78,6 +83,24 @@ async def test_a_node_is_drained_although_no_node_takes_the_disk(
         await remove_node(lab, node)
         await sandbox.start()
         assert await recovered(sandbox) == "12"
+
+
+async def test_a_command_and_a_fork_wake_an_idle_sandbox_whose_node_is_gone(tmp_path: Path) -> None:
+    async with HistoryLab(tmp_path, None, 60, nodes=3) as lab:
+        server = ["sleep", "900"]
+        sandbox, _ = await lab.episode(2, idle_timeout=0.5, on_idle="stop", start_command=server)
+
+        async def lose_its_node() -> None:
+            stopped = sandbox_pb2.SANDBOX_STATE_STOPPED
+            wait_for("it has stopped", lambda: lab.row(sandbox).state == stopped)
+            await replicated(lab.prism, sandbox)
+            await remove_node(lab, lab.row(sandbox).node_name)
+
+        await lose_its_node()
+        assert await recovered(sandbox) == "12"
+        await lose_its_node()
+        (fork,) = await sandbox.fork()
+        assert await fork.files.read("a") == "1\n2\n"
 
 
 async def test_a_delete_does_not_wait_for_the_copy_of_a_stop(tmp_path: Path) -> None:
