@@ -103,6 +103,21 @@ async def test_a_command_and_a_fork_wake_an_idle_sandbox_whose_node_is_gone(tmp_
         assert await fork.files.read("a") == "1\n2\n"
 
 
+async def test_its_files_get_a_new_replica_and_outlive_both_first_nodes(
+    tmp_path: Path, slack: int
+) -> None:
+    async with HistoryLab(tmp_path, None, 4 * slack, nodes=3) as lab:
+        sandbox, node = await with_server(lab)
+        await sandbox.stop()
+        (replica,) = set(lab.holders()) - {node}
+        await lab.lose(node)
+        wait_for("the log is copied", lambda: len(lab.holders()) == 3)
+        wait_for("that counts", lambda: not lab.control.call("GetNode", node=replica).only_copies)
+        await lab.lose(replica)
+        await sandbox.start()
+        assert await recovered(sandbox) == "12"
+
+
 async def test_a_delete_does_not_wait_for_the_copy_of_a_stop(tmp_path: Path) -> None:
     async with HistoryLab(tmp_path, None, 60) as lab:
         sandbox, node = await with_server(lab)

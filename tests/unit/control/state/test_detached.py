@@ -35,7 +35,7 @@ def state() -> Driver:
 
 def test_it_outlives_its_node_and_keeps_the_reason_of_its_stop(state: Driver) -> None:
     state.run(LOSE, c.RemoveNode("n1"))
-    state.run(STOP, after_ms=100 * 24 * 3_600_000)
+    state.run(after_ms=100 * 24 * 3_600_000)
     row = restored(state.machine).sandbox("s1")
     assert row.state is SandboxState.STOPPED
     assert not row.node_id
@@ -128,8 +128,9 @@ def test_it_is_stopped_again_if_its_start_fails(state: Driver) -> None:
     assert state.run_one(START).sandbox.awaits_history
 
 
-def test_without_a_node_it_is_resized_and_deleted_but_not_restored(state: Driver) -> None:
+def test_without_a_node_it_is_stopped_resized_and_deleted_but_not_restored(state: Driver) -> None:
     state.run(DETACH)
+    assert state.run_one(STOP).sandbox.state is SandboxState.STOPPED
     resized = state.run_one(c.UpdateSandbox("", b"", "s1", memory_bytes=512 * MIB))
     assert isinstance(resized, Ok)
     refused = state.run_one(c.RestoreSandbox("", b"", "s1", "pin"))
