@@ -26,7 +26,8 @@ def test_concurrent_wakes_start_a_sandbox_once(driver: Driver) -> None:
     driver.run(idle(ObservedState.STOPPING), idle(ObservedState.STOPPED))
     assert is_asleep(driver.sandbox())
     driver.run(WAKE, WAKE, idle(ObservedState.STOPPED), WAKE)
-    assert (driver.sandbox().state, driver.sandbox().epoch) == (SandboxState.STARTING, 2)
+    assert driver.sandbox().state is SandboxState.STARTING
+    assert driver.sandbox().epoch == 2
 
 
 @pytest.mark.parametrize("position", range(3))
@@ -34,7 +35,8 @@ def test_a_stop_of_the_owner_wins_in_each_order(driver: Driver, position: int) -
     commands = [idle(ObservedState.STOPPING), idle(ObservedState.STOPPED)]
     commands.insert(position, STOP)
     driver.run(*commands, idle(ObservedState.STOPPED), WAKE)
-    assert (driver.sandbox().state, driver.sandbox().reason) == (SandboxState.STOPPED, "")
+    assert driver.sandbox().state is SandboxState.STOPPED
+    assert driver.sandbox().reason == ""
 
 
 @pytest.mark.parametrize("position", range(2))
@@ -43,5 +45,7 @@ def test_a_pause_of_the_owner_wins_in_each_order(driver: Driver, position: int) 
     commands.insert(position, PAUSE)
     driver.run(*commands, WAKE)
     row = driver.sandbox()
-    assert (row.state, row.reason, row.resume_count) == (SandboxState.PAUSED, "", 0)
+    assert row.state is SandboxState.PAUSED
+    assert row.reason == ""
+    assert row.resume_count == 0
     assert not is_asleep(row)
