@@ -1,6 +1,7 @@
 """The sandboxes and the snapshots of a simulated node. They have no processes and no files."""
 
 import asyncio
+import contextlib
 import random
 import secrets
 from collections import Counter
@@ -165,6 +166,9 @@ class Sandboxes:
 
     def is_up(self, sandbox_id: str) -> bool:
         return sandbox_id in self.by_id and sandbox_id not in self._starting
+
+    def keep_awake(self, _sandbox_id: str) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
     async def wait_until(self, sandbox_id: str, holds: Callable[[], bool]) -> None:
         while not holds():

@@ -90,7 +90,7 @@ def test_encoded_rows_parse_as_their_messages(items: list[SandboxRow]) -> None:
 def test_fields_of_sandbox_are_known() -> None:
     """A new field fails this test: add it to `row_bytes.py` and to the rows above."""
     fields = {field.name for field in sandbox_pb2.Sandbox.DESCRIPTOR.fields}
-    fields -= {"usage", "explanation"}  # only GetSandbox returns them
+    fields -= {"usage", "explanation", "last_activity_time"}  # only GetSandbox returns them
     fields -= {"region"}  # added by the region that passes a call on
     assert fields == {
         "lost_programs",

@@ -29,5 +29,5 @@ def test_member_stops_at_a_version_that_it_does_not_know():
 def test_missing_trailing_fields_have_their_defaults_and_additional_ones_are_ignored():
     data = msgspec.msgpack.encode([5, [[4, "r", b"f", "s1"]]])
     assert c.decode(data).items == (c.StartSandbox("r", b"f", "s1"),)
-    data = msgspec.msgpack.encode([5, [[4, "r", b"f", "s1", "", None, "a field of the future"]]])
+    data = msgspec.msgpack.encode([5, [[4, "r", b"f", "s1", "", None, False, "a future field"]]])
     assert c.decode(data).items == (c.StartSandbox("r", b"f", "s1"),)

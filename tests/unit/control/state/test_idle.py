@@ -18,6 +18,7 @@ def idle(state: ObservedState) -> c.Command:
 @pytest.fixture
 def driver() -> Driver:
     made = Driver()
+    made.run(c.RaiseVersion(c.WAKES_VERSION))
     made.create_in_state(SandboxState.READY)
     return made
 

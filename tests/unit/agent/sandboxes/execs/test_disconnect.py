@@ -5,7 +5,7 @@ import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from signal import SIGKILL
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
@@ -196,6 +196,7 @@ async def test_background_processes_continue_after_a_result_in_the_first_respons
     command = AsyncMock(execs=execs, start=execs.start, describe=Mock(), close=Mock())
     monkeypatch.setattr(f"{AgentService.__module__}.GatedCommand", Mock(return_value=command))
     sandboxes = AsyncMock(execs=lambda _: execs, histories=AsyncMock(gate=lambda _: gate))
+    sandboxes.keep_awake = MagicMock()
     (only,) = [it async for it in AgentService(sandboxes, Mock()).Exec(requests(), Mock())]
     assert only.started.HasField("exit")
     number = exec_.record.number
