@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from prism_contract.errors import PrismError
 from prism_control.state.archive_commands import AnnotateHistory, ArchiverCommand, RemoveHistories
-from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory
+from prism_control.state.histories import DelayHistory, DetachSandboxes, RejectNode, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
@@ -60,6 +60,10 @@ REMOVES_TTL_VERSION: Final = 3
 MUST_EXIST_VERSION: Final = 3
 #: The first command version with `Once`.
 ONCE_VERSION: Final = 3
+#: The first command version in which a stopped restorable sandbox can be without a node.
+DETACHES_VERSION: Final = 3
+#: The first version with `on_idle`, and in which `StartSandbox` also resumes.
+WAKES_VERSION: Final = 3
 
 
 class UnknownCommandError(PrismError):
@@ -150,13 +154,14 @@ class StopSandbox(Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class StartSandbox(Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Starts a STOPPED sandbox again. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
+    """Makes a sandbox run. Result: Ok, or Refused (NOT_FOUND, WRONG_STATE)."""
 
     request_id: str
     fingerprint: bytes
     sandbox: str
     project: str = ""
     kept: KeptRoom | None = None
+    only_if_idle: bool = False
 
 
 class RestoreSandbox(Struct, frozen=True, array_like=True, gc=False, tag=140):
@@ -242,6 +247,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
         epoch: The epoch of the last start that the agent has carried out.
         restored_epoch: The `epoch` of the last restore that the agent has carried out.
         restore_failure: Why the restore of this `epoch` has failed.
+        has_last_step: It is stopped and restorable, and its last step has exactly its files.
     """
 
     sandbox_id: str
@@ -255,6 +261,8 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     image_digest: str = ""
     restored_epoch: int = 0
     restore_failure: str = ""
+    has_last_step: bool = False
+    activity_ms: int = 0
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -543,6 +551,7 @@ Command: TypeAlias = (
     | ResumeHistory
     | DelayHistory
     | RejectNode
+    | DetachSandboxes
     | RemoveHistories
     | AnnotateHistory
     | ArchiverCommand
@@ -605,6 +614,7 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         ResumeHistory,
         DelayHistory,
         RejectNode,
+        DetachSandboxes,
         *get_args(ArchiverCommand),
         RecordUsage,
         ChangeInstances,

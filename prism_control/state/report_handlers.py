@@ -16,12 +16,15 @@ from msgspec.structs import replace
 
 from prism_control.state import restores
 from prism_control.state.commands import (
+    DETACHES_VERSION,
+    WAKES_VERSION,
     Report,
     ReportSandboxes,
 )
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.life_cycle import (
     FAILED_STARTS_MAX,
+    detach,
     evict,
     is_meant_to_run,
     leave_node,
@@ -30,6 +33,7 @@ from prism_control.state.life_cycle import (
 )
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
+    IDLE_TIMEOUT,
     LEASE_EXPIRED,
     LIMITS_NOT_HELD,
     NODE_DRAINED,
@@ -37,6 +41,7 @@ from prism_control.state.model import (
     RESTARTING_STATES,
     SAVING_STATES,
     DesiredState,
+    Detached,
     ObservedState,
     SandboxRow,
     SandboxState,
@@ -130,6 +135,8 @@ def apply_registration(tables: Tables, node: NodeRow, reports: Sequence[Report])
     for one in reports:
         if one.state is ObservedState.FAILED:
             _recover_failed(tables, node, one)
+        elif one.state is ObservedState.STOPPED:
+            _reattach(tables, node, one)
         _report(tables, node.id, one)
     reported = {(one.sandbox_id, one.placed_epoch) for one in reports}
     for row in tables.placed_on(node.id):
@@ -159,6 +166,10 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     if report.state is ObservedState.SAVED and row.desired is DesiredState.STOPPED:
         # The node will discard the saved memory.
         report = replace(report, state=ObservedState.STOPPED)
+    if tables.command_version < WAKES_VERSION:
+        report = replace(report, activity_ms=0) if report.activity_ms else report
+    elif _is_overruled_idleness(row, report):
+        report = replace(report, reason="", message="")
     state = next_state(row.state, CAUSE_OF_REPORT[report.state])
     if state is None:
         is_current = report.epoch == row.epoch
@@ -169,6 +180,15 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
         if fits is None or fits(row, report):
             action(tables, row, report, state)
             return
+
+
+def _is_overruled_idleness(row: SandboxRow, report: Report) -> bool:
+    """Return whether a command has also paused or stopped a sandbox that its node found idle."""
+    if report.reason != IDLE_TIMEOUT or report.state is ObservedState.DELETED:
+        return False
+    if row.state is SandboxState.LOST:  # the loss has replaced its reason
+        return False
+    return row.desired is not DesiredState.RUNNING and row.reason != IDLE_TIMEOUT
 
 
 class _ReportKind(enum.IntEnum):
@@ -266,6 +286,12 @@ def _node_failed_start(row: SandboxRow, report: Report) -> bool:
     return report.reason in NODE_FAILURES and row.transition.failed_starts + 1 < FAILED_STARTS_MAX
 
 
+def _failed_to_wake(row: SandboxRow, report: Report) -> bool:
+    """Return whether the start of a stopped sandbox has failed on a new node."""
+    was_stopped = row.transition is not None and row.transition.was_stopped
+    return was_stopped and report.state is ObservedState.FAILED
+
+
 def _is_saved(row: SandboxRow, report: Report) -> bool:
     return report.state is ObservedState.SAVED
 
@@ -312,6 +338,7 @@ def _record_state(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         acknowledged=True,
         memory_format=intern(report.memory_format) or (row.memory_format if is_starting else ""),
         saved=row.saved if is_starting else None,
+        activity_ms=report.activity_ms,
         image_digest=intern(report.image_digest) or row.image_digest,
     )
 
@@ -351,6 +378,8 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         end_ms=tables.now_ms if state is SandboxState.DELETED else row.end_ms or tables.now_ms,
         acknowledged=True,
         saved=row.saved if keeps_copy else None,
+        has_last_step=report.has_last_step and tables.command_version >= DETACHES_VERSION,
+        activity_ms=report.activity_ms or row.activity_ms,
         image_digest=intern(report.image_digest) or row.image_digest,
     )
 
@@ -370,6 +399,7 @@ def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         acknowledged=True,
         displaced_by=row.displaced_by if is_queued else "",
         memory_format=intern(report.memory_format),
+        activity_ms=report.activity_ms or row.activity_ms,
         saved=SavedMemory(),
     )
 
@@ -408,6 +438,12 @@ def _leave(tables: Tables, row: SandboxRow, report: Report, state: SandboxState)
 
 def _start_elsewhere(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     try_another_node(tables, row, report.reason, report.message[:_MESSAGE_LENGTH_MAX])
+
+
+def _stay_stopped(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
+    """As after a failed start on its own node, the owner can start the sandbox again."""
+    why = Detached(report.reason, f"node {row.node_name!r} could not start it")
+    detach(tables, row, why, reason=report.reason, message=report.message[:_MESSAGE_LENGTH_MAX])
 
 
 def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
@@ -508,6 +544,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
         (_must_leave, _leave),
         (_was_drained_before_arrival, _leave),
         (_node_failed_start, _start_elsewhere),
+        (_failed_to_wake, _stay_stopped),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],
@@ -527,6 +564,19 @@ def _recover_failed(tables: Tables, node: NodeRow, report: Report) -> None:
         and (row.node_name, row.placed_epoch) == (node.name, report.placed_epoch)
     ):
         tables.update_sandbox(row, node_id=node.id)
+
+
+def _reattach(tables: Tables, node: NodeRow, report: Report) -> None:
+    """Give a stopped sandbox back to its node, which has returned with its disk."""
+    row = tables.sandboxes.get(report.sandbox_id)
+    if row is None or row.detached is None or not row.detached.may_return:
+        return
+    is_same_disk = (report.placed_epoch, report.epoch) == (row.placed_epoch, row.epoch)
+    if not (is_same_disk and tables.histories.can_go_on(row, node.id)):
+        return
+    # Its volumes or its private network may be on another node by now.
+    if not row.spec.volumes and row.spec.private is None:
+        tables.update_sandbox(row, node_id=node.id, node_name=node.name, detached=None)
 
 
 def _handle_missing(tables: Tables, row: SandboxRow) -> None:

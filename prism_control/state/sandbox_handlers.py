@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from prism_contract.limits import GRACE_S_DEFAULT
 from prism_control.state.commands import (
+    WAKES_VERSION,
     CreateSandbox,
     DeleteSandbox,
     ExpireSandboxes,
@@ -21,10 +22,11 @@ from prism_control.state.commands import (
     StartSandbox,
     StopSandbox,
 )
-from prism_control.state.life_cycle import is_reclaimed, restart
+from prism_control.state.life_cycle import is_reclaimed, restart, start_anywhere
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
+    IDLE_TIMEOUT,
     LIMITS_NOT_HELD,
     NODE_DRAINED,
     PAUSE_FAILURES,
@@ -35,6 +37,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     has_saved_memory,
+    is_asleep,
     is_pending_or_starting,
     is_placed,
     is_recovering_from_history,
@@ -42,7 +45,7 @@ from prism_control.state.model import (
     new_sandbox,
     starts_from_saved_copy,
 )
-from prism_control.state.nodes import NodeRow
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.placed import minus
 from prism_control.state.project_handlers import (
     check_isolation,
@@ -159,6 +162,7 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     # If the sandbox would have run again, clear its reason: it now ends because of this request.
     is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
     clears_reason = _has_temporary_reason(row) or is_interrupted or is_waiting(row)
+    clears_reason |= row.reason == IDLE_TIMEOUT and row.state is SandboxState.STOPPED
     reason, message = ("", "") if clears_reason else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
@@ -168,9 +172,13 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if row.reason == IDLE_TIMEOUT and is_asleep(row) and tables.command_version >= WAKES_VERSION:
+        row = tables.update_sandbox(row, reason="", message="")  # calls no longer wake it
     state = next_state(row.state, Cause.STOP)
     if state is None:
         return wrong_state(row, "stopped")
+    if row.detached is not None:
+        return Ok(row)
     if row.awaits_history or (is_recovering_from_history(row) and not row.ready_ms):
         text = f"sandbox {row.name!r} has not started on its new node yet: stop it when it runs"
         return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
@@ -208,14 +216,22 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
 def _has_temporary_reason(row: SandboxRow) -> bool:
     """Return whether the reason is about a start or a running sandbox, and not about its end."""
     is_about_run = row.reason == LIMITS_NOT_HELD or bool(_cleared_pause_failure(row))
+    is_about_run |= row.reason == IDLE_TIMEOUT and row.state is SandboxState.PAUSED
     return is_about_run or is_pending_or_starting(row)
 
 
 def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
-    """Request that a STOPPED or SAVED sandbox is started again."""
+    """Request that a sandbox runs: start it again, resume it, or leave it as it is."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if tables.command_version >= WAKES_VERSION:
+        if command.only_if_idle and not is_asleep(row):
+            return Ok(row)
+        if next_state(row.state, Cause.RESUME) is not None:
+            return resume(tables, command)
+        if is_pending_or_starting(row) or row.state in RESTARTING_STATES:
+            return Ok(row)
     return _start(tables, row, command.kept)
 
 
@@ -231,6 +247,8 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
         return refused
     if (refused := _check_saved_quota(tables, row, is_saved=False)) is not None:
         return refused
+    if row.detached is not None or _starts_sooner_elsewhere(tables, row, kept):
+        return Ok(start_anywhere(tables, row))
     if not is_placed(row):
         # Only the copy of the sandbox is left, so it needs a new node.
         pending = SandboxState.PENDING
@@ -252,6 +270,14 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
     return Ok(restart(tables, row))
 
 
+def _starts_sooner_elsewhere(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> bool:
+    """Return whether a sandbox would have to wait for a node whose disk it does not need."""
+    if not tables.histories.replaces_disk(row):
+        return False
+    is_silent = tables.nodes[row.node_id].state is not NodeState.READY
+    return is_silent or _is_drained(tables, row) or not can_start_again(tables, row, kept)
+
+
 def _is_drained(tables: Tables, row: SandboxRow) -> bool:
     """Return whether a start would only cancel the sandbox's move, and be stopped again."""
     node = tables.nodes[row.node_id]
@@ -263,6 +289,9 @@ def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
+    if row.detached is not None:
+        text = f"sandbox {row.name!r} is stopped, and has no node: start it, and then restore it"
+        return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
     state = next_state(row.state, Cause.RESTORE)
     if state is None or not is_placed(row):
         return wrong_state(row, "restored")
@@ -370,7 +399,7 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
     )
 
 
-def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
+def resume(tables: Tables, command: ResumeSandbox | StartSandbox) -> Ok | Refused:
     """Request that a sandbox with frozen or saved processes is resumed."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is not None and row.state in SAVING_STATES:
@@ -386,7 +415,7 @@ def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
 
 def _set_desired(
     tables: Tables,
-    command: PauseSandbox | ResumeSandbox,
+    command: PauseSandbox | ResumeSandbox | StartSandbox,
     cause: Cause,
     desired: DesiredState,
     action: str,
@@ -397,11 +426,15 @@ def _set_desired(
     state = next_state(row.state, cause)
     if state is None:
         return wrong_state(row, action)
-    if row.desired is desired:
+    changes: dict[str, object] = {**_cleared_pause_failure(row)}
+    has_pause = row.state is SandboxState.PAUSED or row.desired is DesiredState.PAUSED
+    if cause is Cause.RESUME and has_pause and tables.command_version >= WAKES_VERSION:
+        changes["resume_count"] = row.resume_count + 1
+    elif row.desired is desired:
         return Ok(row)
-    return Ok(
-        tables.update_sandbox(row, state=state, desired=desired, **_cleared_pause_failure(row))
-    )
+    elif row.reason == IDLE_TIMEOUT:  # it is now paused on request
+        changes |= {"reason": "", "message": ""}
+    return Ok(tables.update_sandbox(row, state=state, desired=desired, **changes))
 
 
 def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:
@@ -464,6 +497,7 @@ def remove(tables: Tables, row: SandboxRow, grace_ms: int, reason: str, message:
         message=message if reason else "",
         end_ms=tables.now_ms,
         placement=(),
+        detached=None,
     )
 
 
