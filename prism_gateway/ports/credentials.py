@@ -3,8 +3,16 @@
 A browser that opens a signed URL gets a cookie for this port's own host name, so that the links of
 the page work. Other sites, and the pages of other sandboxes, cannot use this cookie: the gateway
 refuses their requests, except navigations to the page.
+
+In a frame of another site, browsers drop that cookie. So a frame also gets a partitioned one, which
+the browser keeps only for the site that embeds the frame. Other frames of that site also make the
+browser send it, and so do all sites if the browser has no partitions. So the gateway accepts it
+only from the port's own pages, also for navigations.
 """
 
+import base64
+import hashlib
+import html
 import re
 from dataclasses import dataclass
 from typing import Final
@@ -30,6 +38,21 @@ _COOKIE: Final = "prism-port"
 _SECRET: Final = re.compile(r"[!-~]{0,300}")
 #: Browsers accept a cookie with this prefix only from the host itself, not from other subdomains.
 _SECURE_COOKIE: Final = f"__Host-{_COOKIE}"
+_FRAME_COOKIE: Final = f"__Host-{_COOKIE}-frame"
+#: Values of Sec-Fetch-Dest for an embedded page. Browsers send this header only where they accept
+#: `Secure` cookies: with HTTPS, and to localhost.
+_FRAMES: Final = ("iframe", "frame", "embed", "object")
+#: Values of Sec-Fetch-Site for requests of the port's own pages, and of the user.
+_OWN_SITES: Final = ("same-origin", "none")
+_ENTRY_SCRIPT: Final = "location.replace(document.links[0].href + location.hash)"
+#: Leads a frame from the signed URL to its page. A redirect would still count as a request of the
+#: embedding site. The link is for frames that may run no scripts.
+_ENTRY_PAGE: Final = (
+    f'<!doctype html><a href="{{location}}">Open the page</a><script>{_ENTRY_SCRIPT}</script>'
+)
+_ENTRY_POLICY: Final = b"default-src 'none'; script-src 'sha256-%s'" % base64.b64encode(
+    hashlib.sha256(_ENTRY_SCRIPT.encode()).digest()
+)
 #: Cookies of the gateway, which no program gets.
 _OWN_COOKIES: Final = re.compile(r"(__Host-|__Secure-)?prism-")
 #: Key of the ASGI scope for the header `Host` that the program gets instead of the client's.
@@ -120,7 +143,7 @@ def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credenti
     elif in_query:
         text = in_query[0].decode("latin-1")
         credentials = Credentials(text, wants_cookie=is_page(scope), is_link=True)
-    elif secret := _find_cookie(headers):
+    elif secret := _find_cookie(scope, headers):
         _refuse_other_sites(scope, headers)
         credentials = Credentials(secret, is_link=True)
     else:
@@ -160,18 +183,24 @@ async def send_cookie(scope: Scope, send: Send, credentials: Credentials) -> Non
     location = b"/" + scope["raw_path"].lstrip(b"/\\")
     if scope["query_string"]:
         location += b"?" + scope["query_string"]
-    is_secure = came_by_https(Headers(scope["headers"]))
-    name, secure = (_SECURE_COOKIE, "; Secure") if is_secure else (_COOKIE, "")
-    cookie = (
-        f"{name}={credentials.secret}; Max-Age={left_s}; Path=/; HttpOnly; SameSite=Lax{secure}"
-    )
-    headers = [
-        (b"location", location),
-        (b"set-cookie", cookie.encode("latin-1")),
-        NO_STORE,
-        (b"referrer-policy", b"no-referrer"),
-    ]
-    await send_response(send, 303, headers=headers)
+    request = Headers(scope["headers"])
+
+    def cookie(name: str, attributes: str) -> tuple[bytes, bytes]:
+        text = f"{name}={credentials.secret}; Max-Age={left_s}; Path=/; HttpOnly; {attributes}"
+        return b"set-cookie", text.encode("latin-1")
+
+    headers = [NO_STORE, (b"referrer-policy", b"no-referrer")]
+    if came_by_https(request):
+        headers.append(cookie(_SECURE_COOKIE, "SameSite=Lax; Secure"))
+    else:
+        headers.append(cookie(_COOKIE, "SameSite=Lax"))
+    if request.get("sec-fetch-dest") not in _FRAMES:
+        await send_response(send, 303, headers=[*headers, (b"location", location)])
+        return
+    headers.append(cookie(_FRAME_COOKIE, "SameSite=None; Secure; Partitioned"))
+    headers.append((b"content-security-policy", _ENTRY_POLICY))
+    page = _ENTRY_PAGE.format(location=html.escape(location.decode("latin-1")))
+    await send_response(send, 200, page.encode(), b"text/html; charset=utf-8", headers)
 
 
 def without_own_cookies(value: bytes) -> bytes:
@@ -189,37 +218,44 @@ def is_page(scope: Scope) -> bool:
     return mode == b"navigate" if mode else b"text/html" in headers.get(b"accept", b"")
 
 
-def _find_cookie(headers: Headers) -> str:
-    """Return the ticket in the cookies. The one that only this host can set comes first."""
+def _find_cookie(scope: Scope, headers: Headers) -> str:
+    """Return the ticket in the cookies. Those that only this host can set come first."""
     pairs = dict(
         part.strip().partition("=")[::2] for part in reversed(headers.get("cookie").split(";"))
     )
-    return pairs.get(_SECURE_COOKIE) or pairs.get(_COOKIE) or ""
+    for_frame = pairs.get(_FRAME_COOKIE) if _is_from_own_page(scope, headers) else None
+    return pairs.get(_SECURE_COOKIE) or for_frame or pairs.get(_COOKIE) or ""
+
+
+def _is_from_own_page(scope: Scope, headers: Headers) -> bool:
+    """Return whether the browser says that no page of another origin has made a request."""
+    if scope["type"] == "http" and (site := headers.get("sec-fetch-site")):
+        return site in _OWN_SITES
+    # Not all browsers send Sec-Fetch-Site for a WebSocket, but all send Origin.
+    try:
+        origin = urlsplit(headers.get("origin"))
+    except ValueError:
+        return False
+    # Whoever controls the network can forge a page of this host without TLS.
+    if came_by_https(headers) and origin.scheme != "https":
+        return False
+    return bool(origin.netloc) and origin.netloc.lower() == headers.get("host").lower()
 
 
 def _refuse_other_sites(scope: Scope, headers: Headers) -> None:
     """Refuse cross-site requests with the cookie, except navigations to a page."""
-    site = headers.get("sec-fetch-site")
-    origin = headers.get("origin")
+    if _is_from_own_page(scope, headers):
+        return
     if scope["type"] == "http":
-        if site in ("same-origin", "none"):
-            return
+        site = headers.get("sec-fetch-site")
+        origin = headers.get("origin")
         is_link = scope["method"] in ("GET", "HEAD") and (
             headers.get("sec-fetch-mode") == "navigate" if site else not origin
         )
         if is_link or not (site or origin):
             return
-    if origin and _host_of(origin) == headers.get("host").lower():
-        return
     raise RefusedError(
         403,
         "a page of another host may not use this port with your browser's access; make the port "
         "public, or send a token",
     )
-
-
-def _host_of(origin: str) -> str:
-    try:
-        return urlsplit(origin).netloc.lower()
-    except ValueError:
-        return ""

@@ -62,6 +62,7 @@ _PROBLEM_PAGE: Final = """<!doctype html>
     <style>
       :root {{ color-scheme: light dark }}
       body {{ font: 1rem/1.5 system-ui, sans-serif; max-width: 38rem; margin: 4rem auto }}
+      h1, p {{ padding: 0 1rem }}
       p::first-letter {{ text-transform: uppercase }}
     </style>
   </head>
@@ -71,7 +72,8 @@ _PROBLEM_PAGE: Final = """<!doctype html>
   </body>
 </html>
 """
-_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
+#: Any site may embed the page, which has nothing to click. Otherwise a failed preview is blank.
+_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'"
 
 
 class PortProxy:
@@ -149,7 +151,7 @@ class PortProxy:
                     401,
                     f"port {target.port} of this sandbox is private: open the URL that `prismctl "
                     f"sandbox url {sandbox_id} {target.port}` prints, or send a token in the "
-                    "header Prism-Token",
+                    "header Prism-Token. In an iframe of another site, that URL needs HTTPS",
                 )
             until_answered.enter_context(self._cluster.charge(connection))
             tunnel = Tunnel(

@@ -224,6 +224,7 @@ async def test_pages_of_other_hosts_cannot_use_the_cookie(setup: Setup) -> None:
     assert setup.get("/", Cookie=cookie, **link).status == 200
     own = {"Origin": f"http://{setup.host()}"}
     assert setup.get("/", Cookie=cookie, **own).status == 200
+    assert setup.get("/", Cookie=cookie, X_Forwarded_Proto="https", **own).status == 403
 
 
 async def test_a_connection_serves_several_requests_of_one_client(setup: Setup) -> None:
