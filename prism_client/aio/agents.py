@@ -1,6 +1,7 @@
 """Agents that can continue their own saved session after the loss of a node (docs/adr/0266)."""
 
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -15,13 +16,30 @@ _T = TypeVar("_T")
 
 #: The prompt with which a session goes on. Neither agent continues without one.
 CONTINUE: Final = "Continue."
+#: Added for each subagent that Claude Code has waited for. Claude Code itself gives the model such
+#: advice only for subagents in the background.
+_RESUME_SUBAGENT: Final = (
+    " Your subagent {id} was interrupted. Its transcript and its changes to files are saved, so do"
+    " not start its task again. Resume it with the tool SendMessage (to: {id}), and wait for its"
+    " result."
+)
 #: The agent itself may be what ends its nodes.
 RESUMES_MAX: Final = 5
 #: Prints FILE:LINE:MATCH for the pattern `$1` and the sessions in a directory.
-_LIST_MARKS: Final = 'find "{}" -name "*.jsonl" -exec grep -aHnoE -e "$1" {{}} +'
+_LIST_MARKS: Final = (
+    r'find "{}" \( -name "*.jsonl" -o -name "*.meta.json" \) -exec grep -aHnoE -e "$1" {{}} +'
+)
 #: In the sessions of both agents, each line is an entry with its time in UTC.
 _TIME: Final = '"timestamp":"([0-9T:.-]{23})Z"'
 _PROMPT: Final = '"role":"user"'
+#: An entry of Claude Code that repeats a message, with its tool calls and results.
+_COPY: Final = '"type":"api-request-blob"'
+#: Claude Code has two files for each subagent: the transcript, and a description.
+_SUBAGENT_FILE: Final = re.compile(r"(?P<session>.*)/subagents/agent-(?P<id>\w+)\.[a-z.]+")
+#: In the description: the tool call that has started the subagent.
+_STARTED_BY: Final = '"toolUseId":"([^"]+)"'
+#: In a result: its tool call.
+_ANSWERS: Final = '"tool_use_id":"([^"]+)"'
 
 
 @dataclass(frozen=True)
@@ -79,7 +97,7 @@ AGENTS: Final = {
 
 @dataclass(frozen=True)
 class Resumption:
-    """An agent, and the command that continues its session."""
+    """An agent, and the command that continues its session. A prompt must follow `argv`."""
 
     agent: Agent
     argv: list[str]
@@ -95,42 +113,74 @@ def find_resumption(argv: Sequence[str]) -> Resumption | None:
     names |= {it[:2] for it in argv}  # a short option can have its value attached, as in -ia.png
     if names & set(agent.obstacles):
         return None
-    return Resumption(agent, [*argv, *(() if has_resume else agent.resume), "--", CONTINUE])
+    return Resumption(agent, [*argv, *(() if has_resume else agent.resume), "--"])
 
 
-def is_saved(agent: Agent, marks: str, after: datetime) -> bool:
-    """Return whether a session has all that the agent has sent in its last request.
+def find_prompt(agent: Agent, marks: str, after: datetime) -> str | None:
+    """Return the prompt that continues a session; None if the session lacks the last request.
 
-    If not, the agent would repeat a tool call on files that already have its changes. Without its
-    task, it would even answer "Continue." and report success.
+    With such a session, the agent would repeat a tool call on files that already have its changes.
+    Without its task, it would even answer "Continue." and report success.
 
     Args:
         agent: Its row of the table.
         marks: The output of `_LIST_MARKS`.
         after: The time of the step before that request. What is new in the request is younger.
     """
-    times: dict[str, str] = {}
-    inputs = []
-    open_calls = 0
+    input_times: dict[str, str] = {}
+    open_calls: Counter[str] = Counter()
+    started_by: dict[str, str] = {}
+    answered: set[str] = set()
+    for file, entry in _read_entries(marks):
+        time = next((found[1] for it in entry if (found := re.fullmatch(_TIME, it))), "")
+        for mark in entry:
+            if re.fullmatch(agent.call, mark):
+                open_calls[file] += 1
+            elif re.fullmatch(f"{_PROMPT}|{agent.result}", mark):
+                input_times[file] = max(time, input_times.get(file, ""))
+                if mark != _PROMPT:
+                    open_calls[file] -= 1
+            elif found := re.fullmatch(_ANSWERS, mark):
+                answered.add(found[1])
+            elif file.endswith(".meta.json") and (found := re.fullmatch(_STARTED_BY, mark)):
+                started_by[file.removesuffix(".meta.json") + ".jsonl"] = found[1]
+    newest = max(input_times, key=input_times.__getitem__, default="")
+    limit = after.astimezone(timezone.utc).isoformat(timespec="milliseconds")
+    if input_times.get(newest, "") <= limit.removesuffix("+00:00"):
+        return None
+    session = _session_of(newest)
+    subagents = [
+        found["id"]
+        for file, call in sorted(started_by.items())
+        if call not in answered and file in input_times and _session_of(file) == session
+        if (found := _SUBAGENT_FILE.fullmatch(file))
+    ]
+    # Only the calls of the session's own subagents may be open: transcripts explain their changes.
+    if open_calls[session] != len(subagents):
+        subagents = []
+    if open_calls.total() > len(subagents):
+        return None
+    return CONTINUE + "".join(_RESUME_SUBAGENT.format(id=it) for it in subagents)
+
+
+def _read_entries(marks: str) -> list[tuple[str, list[str]]]:
+    """Return the file and the marks of each entry in the output of `_LIST_MARKS`, but no copies."""
+    entries: dict[str, list[str]] = {}
     for line in marks.splitlines():
         place, _, mark = line.partition(':"')
-        mark = f'"{mark}'
-        if found := re.fullmatch(_TIME, mark):
-            times.setdefault(place, found[1])
-        elif re.fullmatch(agent.call, mark):
-            open_calls += 1
-        else:
-            inputs.append(place)
-            if re.fullmatch(agent.result, mark):
-                open_calls -= 1
-    newest = max((times.get(it, "") for it in inputs), default="")
-    limit = after.astimezone(timezone.utc).isoformat(timespec="milliseconds")
-    return open_calls <= 0 and newest > limit.removesuffix("+00:00")
+        entries.setdefault(place, []).append(f'"{mark}')
+    return [(place.rpartition(":")[0], it) for place, it in entries.items() if _COPY not in it]
+
+
+def _session_of(file: str) -> str:
+    """Return the file of the main session to which a file belongs."""
+    found = _SUBAGENT_FILE.fullmatch(file)
+    return f"{found['session']}.jsonl" if found else file
 
 
 async def run_resuming(
     agent: Agent,
-    run: Callable[[bool], Awaitable[_T]],
+    run: Callable[[str | None], Awaitable[_T]],
     run_helper: Callable[[Sequence[str]], Awaitable[Result]],
     read_steps: Callable[[], Awaitable[Sequence[AsyncStep]]],
 ) -> _T:
@@ -138,33 +188,45 @@ async def run_resuming(
 
     Args:
         agent: Its row of the table.
-        run: Runs the first command if its argument is False, and else the continuing one.
+        run: Runs the continuing command with this prompt, or the first command for None.
         run_helper: Runs a command with the user and the variables of the agent.
         read_steps: Returns the history of the sandbox.
 
     Raises:
-        SandboxRestoredError: More than the agent is lost, or its session lacks the last turn.
+        SandboxRestoredError: More than the agent is lost, its session lacks the last turn, or it
+            was lost too often. The error is never `resumable`.
     """
 
-    async def has_last_turn() -> bool:
+    async def read_prompt() -> str | None:
         times = [one.end_time for one, two in pairwise(await read_steps()) if two.kind == "turn"]
-        pattern = "|".join((_TIME, _PROMPT, agent.call, agent.result))
-        command = ["sh", "-c", _LIST_MARKS.format(agent.sessions), "sh", pattern]
+        patterns = (_TIME, _PROMPT, _COPY, _STARTED_BY, _ANSWERS, agent.call, agent.result)
+        command = ["sh", "-c", _LIST_MARKS.format(agent.sessions), "sh", "|".join(patterns)]
         try:
             listed = await run_helper(command)
         except OutputTooLargeError:  # it would turn the loss into an error of the sandbox
-            return False
+            return None
         if listed.is_truncated or not times:
-            return False
-        return is_saved(agent, listed.stdout, times[-1])
+            return None
+        return find_prompt(agent, listed.stdout, times[-1])
 
-    for losses in range(RESUMES_MAX):
+    prompt = None
+    resumes = 0
+    while True:
         try:
-            return await run(losses > 0)
+            return await run(prompt)
         except SandboxRestoredError as error:
             if not error.resumable:
                 raise
-            if not await has_last_turn():
-                error.message += ". The agent had not saved its last turn, so it cannot go on"
+            if resumes == RESUMES_MAX:
+                _give_up(error, f"The agent was already resumed {resumes} times")
                 raise
-    return await run(True)
+            if (prompt := await read_prompt()) is None:
+                _give_up(error, "The agent had not saved its last turn")
+                raise
+            resumes += 1
+
+
+def _give_up(error: SandboxRestoredError, reason: str) -> None:
+    """Make both the message of an error and `resumable` say that the agent cannot go on."""
+    error.message += f". {reason}, so it cannot go on"
+    del error.metadata["resumable"]

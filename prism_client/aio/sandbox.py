@@ -256,8 +256,8 @@ class AsyncSandbox(HintsMixin):
                 field="command",
             )
 
-        async def run(resumes: bool) -> Result:
-            argv = resumption.argv if resumes else [*command, "--", prompt]
+        async def run(next_prompt: str | None) -> Result:
+            argv = [*resumption.argv, next_prompt] if next_prompt else [*command, "--", prompt]
             async with commands.start(
                 self._reference,
                 argv,
@@ -265,7 +265,7 @@ class AsyncSandbox(HintsMixin):
                 env=env,
                 user=user,
                 on_disconnect="kill",
-                resumes=resumes,
+                resumes=bool(next_prompt),
             ) as process:
                 # The node does not notice a request to another address than that of `model`.
                 if self._sandbox.spec.repeat_with_network:

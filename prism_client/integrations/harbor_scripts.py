@@ -31,7 +31,13 @@ class ResumingScript:
     """An agent, and the script that continues its session and its log."""
 
     agent: Agent
-    text: str
+    #: The script up to the prompt.
+    command: str
+    log: str
+
+    def text(self, prompt: str) -> str:
+        """Return the script for a prompt."""
+        return f"{self.command} {shlex.quote(prompt)} 2>&1 </dev/null | tee -a {self.log}"
 
 
 def find_resuming_script(script: str) -> ResumingScript | None:
@@ -45,6 +51,5 @@ def find_resuming_script(script: str) -> ResumingScript | None:
         return None
     if resumption is None:
         return None
-    command = shlex.join(resumption.argv)
-    text = f"{match['setup']}{command} 2>&1 </dev/null | tee -a {match['log']}"
-    return ResumingScript(resumption.agent, text)
+    command = match["setup"] + shlex.join(resumption.argv)
+    return ResumingScript(resumption.agent, command, match["log"])

@@ -1,5 +1,6 @@
 """Which agents go on after a lost node, and with which command (docs/adr/0266)."""
 
+import re
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -39,7 +40,7 @@ _RESULT = '"type":"tool_result"'
 )
 def test_only_known_scripts_of_harbor_are_continued(script: str, expected: str | None) -> None:
     found = find_resuming_script(script)
-    assert (found and found.text) == expected
+    assert (found and found.text("Continue.")) == expected
 
 
 @pytest.mark.parametrize(
@@ -62,20 +63,31 @@ def test_an_option_is_an_obstacle_also_with_an_attached_value(command: str) -> N
     assert find_resumption(command.split()) is None
 
 
-async def _run(entries: list[tuple[int, str]], *, resumable: str = "true", losses: int = 1) -> Any:
-    """Lose an agent whose last two requests were at the seconds 10 and 20. Return its runs."""
-    runs = []
+async def _run(
+    entries: list[tuple[int, str]],
+    *,
+    resumable: str = "true",
+    losses: int = 1,
+    others: dict[str, list[tuple[int, str]]] | None = None,
+) -> Any:
+    """Lose an agent whose last two requests were at the seconds 10 and 20. Return its prompts.
 
-    async def run(resumes: bool) -> list[bool]:
-        runs.append(resumes)
-        if len(runs) <= losses:
+    An entry is a second, and marks with spaces between them. `others` has those of further files.
+    """
+    prompts = []
+
+    async def run(prompt: str | None) -> list[str | None]:
+        prompts.append(prompt)
+        if len(prompts) <= losses:
             raise SandboxRestoredError("lost", metadata={"resumable": resumable})
-        return runs
+        return prompts
 
     async def list_marks(_: object) -> Any:
         lines = (
-            f'a.jsonl:{number}:{mark}\na.jsonl:{number}:"timestamp":"2030-01-01T00:00:{second:02}.000Z"'
-            for number, (second, mark) in enumerate(entries)
+            f"{file}:{number}:{mark}"
+            for file, content in {"a.jsonl": entries, **(others or {})}.items()
+            for number, (second, marks) in enumerate(content)
+            for mark in (*marks.split(), f'"timestamp":"2030-01-01T00:00:{second:02}.000Z"')
         )
         return SimpleNamespace(stdout="\n".join(lines), is_truncated=False)
 
@@ -92,9 +104,10 @@ _SAVED = [(5, '"role":"user"'), (11, _CALL), (19, _RESULT)]
 
 
 async def test_an_agent_resumes_five_times() -> None:
-    assert await _run(_SAVED, losses=5) == [False, *[True] * 5]
-    with pytest.raises(SandboxRestoredError):
+    assert await _run(_SAVED, losses=5) == [None, *["Continue."] * 5]
+    with pytest.raises(SandboxRestoredError, match="resumed 5 times") as raised:
         await _run(_SAVED, losses=6)
+    assert not raised.value.resumable
 
 
 async def test_a_session_that_is_too_large_to_list_does_not_hide_the_loss() -> None:
@@ -113,5 +126,47 @@ async def test_an_agent_does_not_resume_if_more_is_lost() -> None:
 async def test_an_agent_does_not_resume_from_a_session_without_its_last_turn(
     entries: list[tuple[int, str]],
 ) -> None:
-    with pytest.raises(SandboxRestoredError, match="had not saved its last turn"):
+    with pytest.raises(SandboxRestoredError, match="had not saved its last turn") as raised:
         await _run(entries)
+    assert not raised.value.resumable
+
+
+async def test_a_copy_of_a_tool_call_is_no_open_call() -> None:
+    assert await _run([*_SAVED, (19, f'"type":"api-request-blob" {_CALL}')]) == [None, "Continue."]
+
+
+_WAITING = [(1, '"role":"user"'), (2, _CALL)]
+
+
+def _subagent(
+    name: str, entries: list[tuple[int, str]], session: str = "a"
+) -> dict[str, list[tuple[int, str]]]:
+    path = f"{session}/subagents/agent-{name}"
+    return {f"{path}.meta.json": [(0, f'"toolUseId":"call-{name}"')], f"{path}.jsonl": entries}
+
+
+async def test_the_prompt_names_the_subagents_that_the_session_waits_for() -> None:
+    early = [(3, '"role":"user"')]
+    others = _subagent("one", _SAVED) | _subagent("two", early) | _subagent("done", early)
+    others |= _subagent("old", early, session="b")
+    entries = [*_WAITING, (2, _CALL), (2, _CALL), (4, f'{_RESULT} "tool_use_id":"call-done"')]
+    _, prompt = await _run(entries, others=others)
+    assert re.findall(r"to: (\w+)", prompt) == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("entries", "others"),
+    [
+        pytest.param(_WAITING, _subagent("one", _SAVED[:1]), id="old transcript"),
+        pytest.param(_WAITING, _subagent("one", [*_SAVED, (19, _CALL)]), id="its open call"),
+        pytest.param([*_WAITING, (2, _CALL)], _subagent("one", _SAVED), id="another open call"),
+        pytest.param(
+            _WAITING, _subagent("one", _WAITING) | _subagent("inner", _SAVED), id="nested"
+        ),
+    ],
+)
+async def test_a_subagent_excuses_only_its_own_call(
+    entries: list[tuple[int, str]], others: dict[str, list[tuple[int, str]]]
+) -> None:
+    with pytest.raises(SandboxRestoredError, match="cannot go on"):
+        await _run(entries, others=others)

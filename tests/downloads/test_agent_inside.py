@@ -99,3 +99,33 @@ async def test_the_agent_of_the_readme_goes_on_after_a_crash(tmp_path: Path) -> 
         assert history.resumed_recoveries == 1
         # Three tool calls, the last answer, and one repeated request.
         assert len(world.requests("/v1/messages")) == 5
+
+
+@pytest.mark.timeout(600)
+async def test_a_subagent_goes_on_from_its_last_turn_after_a_crash(tmp_path: Path) -> None:
+    host = "api.anthropic.com"
+    env = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
+    async with (
+        run_world(tmp_path, hosts=[host], module=models.__name__) as world,
+        asyncio.TaskGroup() as tasks,
+    ):
+        await world.add_node("one")
+        await world.add_node("two")
+        await world.prism.secrets.create("ANTHROPIC_API_KEY", "sk-of-the-owner", hosts=[host])
+        sandbox = await world.prism.create(
+            env=env, model=f"https://{host}", secrets=["ANTHROPIC_API_KEY"], on_node_loss="restore"
+        )
+        await sandbox.files.write("/claude.tgz", packages.claude_program().read_bytes())
+        await sandbox.exec(_INSTALL, check=True)
+        os.mkfifo(gate := world.directory / "gate")
+        command = ["claude", "--allowedTools=Bash", "-p"]
+        running = tasks.create_task(sandbox.run_agent(command, models.DELEGATE))
+        # One request of the session, and three of the subagent.
+        await until(lambda: running.done() or len(world.requests("/v1/")) == 4, timeout_s=300)
+        await replicated(world.prism, sandbox)
+        await world.agents[(await sandbox.info()).node].kill()
+        gate.unlink()
+        assert (await running).exit_code == 0
+        assert (await sandbox.exec("cat log")).stdout == "1\n2\n3\n4\n"
+        (history,) = await world.prism.histories.list()
+        assert history.resumed_recoveries == 1

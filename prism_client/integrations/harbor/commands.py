@@ -50,11 +50,11 @@ async def run_command(
     script = find_resuming_script(argv[-1]) if has_model else None
     began_s = None
 
-    async def run(resumes: bool) -> ExecResult:
+    async def run(prompt: str | None) -> ExecResult:
         nonlocal began_s
-        command = [*argv[:-1], script.text] if script and resumes else argv
+        command = [*argv[:-1], script.text(prompt)] if script and prompt else argv
         process = await commands.start(
-            reference_of(sandbox), command, cwd=cwd, env=env, user=user, resumes=resumes
+            reference_of(sandbox), command, cwd=cwd, env=env, user=user, resumes=bool(prompt)
         )
         if not may_repeat:
             never_repeat(process)
@@ -62,7 +62,7 @@ async def run_command(
         return await _finish(sandbox, process, began_s, timeout_s, on_output)
 
     if script is None:
-        return await run(False)
+        return await run(None)
     run_helper = partial(
         commands.run, reference_of(sandbox), cwd=cwd, env=env, user=user, helper=True
     )

@@ -4,7 +4,8 @@
 
 Each model fixes calc.js with its program's tool for edits, runs the test, commits, and repeats the
 last line of the output. The answer with the test waits until somebody has written to the named pipe
-DIRECTORY/gate, if that exists.
+DIRECTORY/gate, if that exists. For the prompt `DELEGATE`, a subagent of Claude Code counts to four
+instead, and its third command waits there.
 """
 
 import base64
@@ -12,6 +13,7 @@ import contextlib
 import hashlib
 import json
 import re
+import secrets
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +25,8 @@ _TEST: Final = "npm install --no-save is-number && node test.js && git commit -q
 _OLD = "exports.add = (a, b) => a - b;"
 _NEW = "exports.add = (a, b) => a + b;"
 _PATCH: Final = f"*** Begin Patch\n*** Update File: calc.js\n@@\n-{_OLD}\n+{_NEW}\n*** End Patch\n"
+DELEGATE: Final = "Let a subagent count"
+_COUNT: Final = "Count in the file log"
 _WEBSOCKET: Final = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 Json = dict[str, Any]
@@ -39,28 +43,56 @@ def _summary(results: list[Any]) -> str:
     return f"I fixed add() and committed it: {passed[0]}." if passed else f"Failed: {results}"
 
 
-def claude(request: Json, command: str = _TEST) -> Iterator[Json]:
+def _results(request: Json) -> list[Json]:
     blocks = [it for each in request["messages"] for it in each["content"] if isinstance(it, dict)]
-    results = [each for each in blocks if each["type"] == "tool_result"]
+    return [each for each in blocks if each["type"] == "tool_result"]
+
+
+def claude(request: Json, command: str = _TEST) -> Iterator[Json]:
+    results = _results(request)
+    if not request.get("tools"):  # such as the request for a title
+        return _claude_reply(request, "Fix add")
+    prompt = json.dumps(request["messages"][0])
+    if DELEGATE in prompt:
+        return _claude_reply(request, _delegate(request))
+    if _COUNT in prompt:
+        if len(results) == 2:
+            _wait_at_gate()
+        count = ("Bash", {"command": f"echo {len(results) + 1} >> log"})
+        return _claude_reply(request, count if len(results) < 4 else "Counted.")
     file = {"file_path": "/workspace/calc.js"}
     calls = (
         ("Read", file),
         ("Edit", file | {"old_string": _OLD, "new_string": _NEW}),
         ("Bash", {"command": command}),
     )
+    if len(results) >= len(calls):
+        return _claude_reply(request, _summary(results))
+    if calls[len(results)][0] == "Bash":
+        _wait_at_gate()
+    return _claude_reply(request, calls[len(results)])
+
+
+def _delegate(request: Json) -> str | tuple[str, Json]:
+    """Start the subagent, and resume it if the last message says how."""
+    if not _results(request):
+        return "Agent", {"description": "count", "prompt": _COUNT, "run_in_background": False}
+    if found := re.search(r"SendMessage \(to: (\w+)", json.dumps(request["messages"][-1])):
+        return "SendMessage", {"to": found[1], "message": "Go on.", "summary": "go on"}
+    return "Done."
+
+
+def _claude_reply(request: Json, reply: str | tuple[str, Json]) -> Iterator[Json]:
+    """Yield the events for a text, or for a tool with its arguments."""
+    name = secrets.token_hex(8)
     block: Json = {"type": "text", "text": ""}
-    if not request.get("tools"):  # such as the request for a title
-        delta = {"type": "text_delta", "text": "Fix add"}
-    elif len(results) >= len(calls):
-        delta = {"type": "text_delta", "text": _summary(results)}
+    if isinstance(reply, str):
+        delta = {"type": "text_delta", "text": reply}
     else:
-        name, arguments = calls[len(results)]
-        if name == "Bash":
-            _wait_at_gate()
-        block = {"type": "tool_use", "id": f"toolu_{len(results)}", "name": name, "input": {}}
-        delta = {"type": "input_json_delta", "partial_json": json.dumps(arguments)}
+        block = {"type": "tool_use", "id": f"toolu_{name}", "name": reply[0], "input": {}}
+        delta = {"type": "input_json_delta", "partial_json": json.dumps(reply[1])}
     usage = {"input_tokens": 10, "output_tokens": 10}
-    message = {"id": f"msg_{len(results)}", "type": "message", "role": "assistant", "content": []}
+    message = {"id": f"msg_{name}", "type": "message", "role": "assistant", "content": []}
     reason = "tool_use" if block["type"] == "tool_use" else "end_turn"
     yield {
         "type": "message_start",
