@@ -93,7 +93,6 @@ In a checkout, `make up` installs Prism and then runs this command.
 | environment | default | meaning |
 |---|---|---|
 | `PRISM_AGENTS` | 2, or as before | number of nodes (`prism-agent` processes) on this machine |
-| `PRISM_ARCHIVE_DELAY`, `PRISM_CLEANUP_DELAY` | as for `prismd` | seconds, for control nodes that do not run yet |
 | `PRISM_AUTOSCALE` | 0 | 1: the cluster starts up to six more nodes when it needs them ([Node groups](operations/node-groups.md)) |
 | `PRISM_EGRESS` | 0, or as before | 1: sandboxes can get access to other machines (`--allow`, `--allow-dns`); needs `iproute2` and `nftables` |
 | `PRISM_PORT_BASE` | none | lowest port B: Raft uses B, the API B+10, nodes B+20, metrics B+30 and B+40, the gateway B+50 |
@@ -101,6 +100,14 @@ In a checkout, `make up` installs Prism and then runs this command.
 | `PRISM_RUN_DIR` | `~/.local/state/prism-cluster`; in a checkout outside of `/usr`, `.run` | directory of the cluster's data and logs; another one allows a second cluster |
 | `PRISM_VM` | `off`, or as before | `kvm` or `emulation`: the nodes also offer [virtual machines](virtual-machines.md); needs root |
 | `PYTHON` | `/usr/bin/python3` | the Python (3.11 or newer) from which `make up` creates `.venv` |
+
+The daemons also get their own variables from the tables above, as in `PRISM_EGRESS=1 PRISM_PRIVATE_MODELS=10.0.0.0/24 prismctl up`.
+
+- `up` restarts the daemons whose variables have changed, and remembers the values. An empty value removes a variable.
+- It refuses the variables for what it decides itself: names, addresses, data directories, TLS, tokens, and how daemons start and stop.
+- `PRISM_API`, `PRISM_TOKEN` and `PRISM_TLS_CA` are settings of `prismctl`, so no daemon gets them.
+- The gateway also gets `PRISM_HISTORY`, `PRISM_ON_NODE_LOSS` and `PRISM_REPEAT_WITH_NETWORK`, for the sandboxes that it creates.
+- The nodes of `PRISM_AUTOSCALE` take their settings from the options of their node group.
 """
 
 

@@ -64,8 +64,8 @@ NAMES = (
 )
 #: Suffixes of the files in RUN for each daemon: data, record, unfinished record and log.
 SUFFIXES = ("", ".json", ".partial", ".log")
-#: Environment of the started programs. Variables that begin with PRISM_ are settings of this module
-#: or of another cluster, except for PRISM_RUNSC, which describes the machine.
+#: Environment of the started programs. Variables that begin with PRISM_ are left out, except for
+#: PRISM_RUNSC, which describes the machine. `variables.py` says which of them each daemon gets.
 ENVIRONMENT = {
     k: v for k, v in os.environ.items() if k == "PRISM_RUNSC" or not k.startswith("PRISM_")
 }

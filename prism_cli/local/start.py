@@ -11,7 +11,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -45,6 +45,7 @@ from prism_cli.local.cluster import (
     write_settings,
 )
 from prism_cli.local.missing import describe_missing
+from prism_cli.local.variables import read_variables, variables_of
 
 #: The timeout is longer, because an agent that offers virtual machines boots one when it starts.
 VM_START_TIMEOUT_S = 180.0
@@ -65,6 +66,10 @@ class Daemon:
     argv: tuple[str, ...]
     ports: tuple[tuple[str, int], ...]
     metrics: int
+
+    def select(self, variables: Mapping[str, str]) -> dict[str, str]:
+        """Return those of the cluster's variables that this daemon gets."""
+        return variables_of(Path(self.argv[0]).name, variables)
 
 
 @dataclass(frozen=True)
@@ -115,15 +120,6 @@ def vm_variable(default: str) -> str:
     return text
 
 
-def delay_flags() -> list[str]:
-    """Return the flags of prismd for PRISM_ARCHIVE_DELAY and PRISM_CLEANUP_DELAY."""
-    delays = {
-        kind: integer_variable(f"PRISM_{kind.upper()}_DELAY", None, 0, 10**9)
-        for kind in ("archive", "cleanup")
-    }
-    return [f"--{kind}-delay={it}" for kind, it in delays.items() if it is not None]
-
-
 def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
     """Return all processes of the cluster, control nodes first."""
     join = ",".join(f"127.0.0.1:{ports.raft(i)}" for i in range(CONTROL_NODES))
@@ -144,7 +140,6 @@ def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
             f"--join={join}",
             f"--secrets-key={RUN / SECRETS_KEY}",
             "--agent=false",
-            *delay_flags(),
         )
         used_ports = (
             ("Raft", ports.raft(i)),
@@ -202,8 +197,9 @@ def check_ports(wanted: list[Daemon]) -> None:
                     ) from None
 
 
-def start(daemon: Daemon) -> None:
+def start(daemon: Daemon, variables: Mapping[str, str]) -> None:
     """Start a daemon in its own session, and write its record."""
+    own = daemon.select(variables)
     with (RUN / f"{daemon.name}.log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603
             daemon.argv,
@@ -211,13 +207,38 @@ def start(daemon: Daemon) -> None:
             stdout=log,
             stderr=log,
             cwd=RUN,
-            env=ENVIRONMENT,
+            env=ENVIRONMENT | own,
             start_new_session=True,
         )
-    record = {"pid": process.pid, "start_time": start_time(process.pid)}
+    record = {"pid": process.pid, "start_time": start_time(process.pid), "variables": own}
     partial = RUN / f"{daemon.name}.partial"
     partial.write_text(json.dumps(record))
     partial.rename(RUN / f"{daemon.name}.json")
+
+
+def stop_outdated(
+    all_daemons: list[Daemon], variables: Mapping[str, str], *, has_new_agent_flags: bool
+) -> None:
+    """Stop the daemons that run with other settings. Their sandboxes keep running.
+
+    Raises:
+        ClusterError: A daemon could not be stopped.
+    """
+    agents = []
+    others = []
+    for daemon in all_daemons:
+        if running_pid(daemon.name) is None:
+            continue
+        record = json.loads((RUN / f"{daemon.name}.json").read_text())
+        is_outdated = record.get("variables", {}) != daemon.select(variables)
+        if daemon.name.startswith("agent"):
+            if is_outdated or has_new_agent_flags:
+                agents.append(daemon.name)
+        elif is_outdated:
+            others.append(daemon.name)
+    # Agents stop first, so that they can still report to the control nodes.
+    if problems := stop_all(agents) + stop_all(others):
+        raise ClusterError("; ".join(problems))
 
 
 def wait_until(what: str, ready: Callable[[], bool], timeout_s: float) -> None:
@@ -279,19 +300,16 @@ def up() -> None:
     egress = integer_variable("PRISM_EGRESS", (stored_settings or {}).get("egress"), 0, 1) or 0
     vm_before = (stored_settings or {}).get("vm", "off")
     vm = vm_variable(vm_before)
+    variables_before = (stored_settings or {}).get("variables", {})
+    variables = read_variables(variables_before)
     all_daemons = daemons(ports, agents, egress, vm)
-    if stored_settings is not None and (egress, vm) != (
-        stored_settings.get("egress") or 0,
-        vm_before,
-    ):
-        # The agents start again below. Their sandboxes keep running.
-        started = set(started_daemons())
-        names = [each.name for each in all_daemons if each.name in started]
-        if problems := stop_all([name for name in names if name.startswith("agent")]):
-            raise ClusterError("; ".join(problems))
+    if stored_settings is not None:
+        flags_before = (stored_settings.get("egress") or 0, vm_before)
+        stop_outdated(all_daemons, variables, has_new_agent_flags=(egress, vm) != flags_before)
     missing = [daemon for daemon in all_daemons if running_pid(daemon.name) is None]
     check_ports(missing)
     settings = {"base": ports.base, "agents": agents, "egress": egress, "vm": vm}
+    settings["variables"] = variables_before
     if shared_with := SUDO_UID or (stored_settings or {}).get("shared_with"):
         settings["shared_with"] = shared_with
     RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -299,6 +317,8 @@ def up() -> None:
     if stored_settings != settings:
         write_settings(settings)
     create_secrets_key()
+    if variables:
+        print(f"The daemons get {', '.join(variables)}. An empty value removes a variable.")
     if not missing:
         print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} nodes.")
     if all(daemon in missing for daemon in all_daemons):
@@ -307,8 +327,11 @@ def up() -> None:
     # The gateway needs the token that a control node stores before it is ready.
     gateway = [daemon for daemon in all_daemons if daemon.name == "gateway"]
     timeout_s = START_TIMEOUT_S if vm == "off" else VM_START_TIMEOUT_S
-    start_all([daemon for daemon in all_daemons if daemon not in gateway], missing, timeout_s)
-    start_all(gateway, missing, START_TIMEOUT_S)
+    start_all([it for it in all_daemons if it not in gateway], missing, variables, timeout_s)
+    start_all(gateway, missing, variables, START_TIMEOUT_S)
+    if variables != variables_before:
+        # Only now, so that the next `up` does not repeat a value that a daemon has refused.
+        write_settings(settings | {"variables": variables})
     if SUDO_UID:
         share_with(SUDO_UID)
     runtimes = read_runtimes(ports)
@@ -368,12 +391,14 @@ def create_node_group(ports: Ports) -> None:
         raise ClusterError(f"cannot create a node group: {done.stderr.strip()}")
 
 
-def start_all(wanted: list[Daemon], missing: list[Daemon], timeout_s: float) -> None:
+def start_all(
+    wanted: list[Daemon], missing: list[Daemon], variables: Mapping[str, str], timeout_s: float
+) -> None:
     """Start those daemons that are missing, and wait until all are ready."""
     for daemon in wanted:
         if daemon in missing:
             print(f"  starting {daemon.name:<9} " + ", ".join(f"{w} {p}" for w, p in daemon.ports))
-            start(daemon)
+            start(daemon, variables)
     for daemon in wanted:
         wait_until(daemon.name, functools.partial(is_ready, daemon), timeout_s)
 

@@ -3,18 +3,50 @@
 from pathlib import Path
 from unittest.mock import Mock
 
+import click
 import pytest
 
+from prism_agent.main import command as agent_command
 from prism_cli.local import cluster, start
 from prism_cli.local.cluster import BIN, ROOT
 from prism_cli.local.start import Ports, daemons, prismctl_command
+from prism_cli.local.variables import REFUSED, read_variables
+from prism_control.main import command as control_command
+from prism_gateway.main import command as gateway_command
+
+#: `up` reads the first two itself. The others are also settings of prismctl.
+_NOT_PASSED = {"PRISM_EGRESS", "PRISM_REGISTRIES", "PRISM_API", "PRISM_TLS_CA"}
 
 
-def test_control_nodes_get_the_delays_that_are_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PRISM_ARCHIVE_DELAY", "0")
-    monkeypatch.delenv("PRISM_CLEANUP_DELAY", raising=False)
-    words = [word for it in daemons(Ports(None), 1, 0, "off") for word in it.argv]
-    assert [it for it in words if "-delay=" in it] == ["--archive-delay=0"] * 3
+@pytest.mark.parametrize("command", [control_command, agent_command, gateway_command])
+def test_each_variable_of_a_daemon_reaches_it_or_is_refused(
+    command: click.Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [daemon, *_] = (
+        it for it in daemons(Ports(None), 1, 0, "off") if Path(it.argv[0]).name == command.name
+    )
+    documented = (it for it in command.params if isinstance(it, click.Option) and not it.hidden)
+    flags = {f"PRISM_{str(it.name).upper()}": it for it in documented if it.name != "version"}
+    for name in flags.keys() - _NOT_PASSED:
+        monkeypatch.setenv(name, "value")
+        if any(name in it for it in REFUSED.values()):
+            with pytest.raises(cluster.ClusterError, match=f"cannot use {name}, because"):
+                read_variables({})
+        else:
+            is_path = flags[name].metavar in ("FILE", "DIR", "DIRECTORY")
+            is_path = is_path or isinstance(flags[name].type, click.Path)
+            expected = str(Path.cwd() / "value") if is_path else "value"
+            assert daemon.select(read_variables({})).get(name) == expected, name
+            # A flag would override the variable.
+            assert not [it for it in daemon.argv if it.startswith(f"{flags[name].opts[0]}=")]
+        monkeypatch.delenv(name)
+
+
+def test_a_variable_stays_until_it_is_changed_or_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PRISM_SLOTS", "")
+    monkeypatch.setenv("PRISM_ZONE", "b")
+    variables = read_variables({"PRISM_CPU": "1", "PRISM_SLOTS": "4", "PRISM_ZONE": "a"})
+    assert variables == {"PRISM_CPU": "1", "PRISM_ZONE": "b"}
 
 
 def test_make_up_suggests_commands_that_work_outside_make(monkeypatch: pytest.MonkeyPatch) -> None:

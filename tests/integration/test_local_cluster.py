@@ -156,6 +156,17 @@ def test_up_restarts_the_agents_for_a_network_and_then_keeps_all_settings(
     ctl(cluster, 0, "rm", "-f", "online")
 
 
+def test_up_restarts_the_daemons_whose_variables_have_changed(cluster: LocalDaemons) -> None:
+    create = ("create", "asks", "--model", "http://10.9.0.1:8000")
+    control = cluster.pid("control1")
+    cluster.up(PRISM_EGRESS="1", PRISM_PRIVATE_MODELS="10.9.0.0/24")
+    assert "--slots" in cluster.run("up", status=1, PRISM_SLOTS="many").stderr
+    cluster.up()  # with the last values that worked
+    ctl(cluster, 0, *create)
+    ctl(cluster, 0, "rm", "-f", "asks")
+    assert cluster.pid("control1") == control
+
+
 def test_up_refuses_other_ports_and_ports_in_use(cluster: LocalDaemons, tmp_path: Path) -> None:
     for refused, problem in (
         (cluster.run("up", status=1, PRISM_PORT_BASE="1024"), "make delete-data"),
