@@ -115,7 +115,7 @@ def _kind_of(item: PendingRequest) -> tuple[type[Command], str]:
     Commands about one node stay in order, whoever sends them: a node's registration must not
     overtake its loss or its earlier reports.
     """
-    command = item.command
+    command = commands.inner(item.command)
     return type(command), command.node_id if isinstance(command, _NODE_COMMANDS) else ""
 
 
@@ -326,7 +326,7 @@ class Batcher:
         # Internal commands may use the rest of the disk: running sandboxes and the leases of their
         # nodes depend on them.
         if not self._has_free_space() and any(
-            type(each) not in commands.INTERNAL for each in wanted
+            type(commands.inner(each)) not in commands.INTERNAL for each in wanted
         ):
             for each in wanted:
                 queue = self._queue_of.get(type(each), self._others)
@@ -346,7 +346,8 @@ class Batcher:
             if queue is not self._others:
                 self._rate.add(len(requests), now)
             is_internal = kind in commands.INTERNAL
-            project = _INTERNAL if is_internal else getattr(requests[0].command, "project", "")
+            first = commands.inner(requests[0].command)
+            project = _INTERNAL if is_internal else getattr(first, "project", "")
             if queue is not self._others and self._projects.record(project, now):
                 self._is_prompt = True
                 self._last_interactive_s = now

@@ -573,6 +573,12 @@ Command: TypeAlias = (
     | AdmitAgent
 )
 
+
+def inner(command: Command) -> Command:
+    """Return the command that a `Once` applies; any other command unchanged."""
+    return command.command if type(command) is Once else command
+
+
 #: Commands that can allocate resources on a node without a placement. The leader fills in their
 #: field `kept`.
 TakesRoom: TypeAlias = (

@@ -117,7 +117,7 @@ class Machine:
         results = tuple([execute(tables, item) for item in proposal.items])
         kinds: set[type] = {*map(type, proposal.items), *map(type, events)}
         if commands.Once in kinds:
-            kinds.update(type(it.command) for it in proposal.items if isinstance(it, commands.Once))
+            kinds.update(type(commands.inner(it)) for it in proposal.items)
         for kind in kinds & CHANGED_LIST_BY_TYPE.keys():
             self.list_changes[CHANGED_LIST_BY_TYPE[kind]] = index
         tables.ring.extend(events)

@@ -20,6 +20,7 @@ from prism_control.state.commands import (
 )
 from prism_control.state.model import ObservedState
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.regions import PutRegions
 from prism_control.state.results import NodeOk, Ok
 from tests.rigs.state_builders import register, report
 from tests.unit.control.batching.harness import Bench, Clock, as_client, create, names, settle
@@ -75,7 +76,8 @@ async def test_batch_is_limited_in_items_and_bytes(clock: Clock) -> None:
 async def test_full_disk_refuses_users_but_not_nodes(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
     bench.room = False
-    for command in (register(), commands.ReportSandboxes("n1", "i1", ())):
+    recorded = commands.Once("/ key", b"", PutRegions(()))
+    for command in (register(), commands.ReportSandboxes("n1", "i1", ()), recorded):
         task = bench.submit(command)
         await settle()
         bench.commit(bench.batcher.take())
@@ -83,6 +85,17 @@ async def test_full_disk_refuses_users_but_not_nodes(clock: Clock) -> None:
     with pytest.raises(DiskFullError) as caught:
         await bench.batcher.submit_all([(register(), 1), (create("a"), 1)])
     assert caught.value.retry_after_s
+
+
+async def test_a_recorded_request_waits_in_the_queue_of_its_project(clock: Clock) -> None:
+    bench = Bench(BatchingSettings(threshold=0))
+    for number, project in enumerate(["busy"] * 500 + ["quiet"]):
+        command = commands.RemoveRegistryLogin("example.com", project)
+        bench.submit(commands.Once(f"/{project} {number}", b"", command))
+    await settle()
+    taken = [item for batch in bench.batcher.take() for item in batch.proposal.items]
+    assert taken.index(commands.Once("/quiet 500", b"", command)) < 250
+    bench.batcher.close()
 
 
 async def test_command_that_cannot_be_encoded_fails_alone(clock: Clock) -> None:
