@@ -103,11 +103,14 @@ class ExecControl(NextChange):
         self, exec_: Exec, number: int, *, first_only: bool = False
     ) -> None:
         """Like `signal`, but wait while the agent reconnects to the supervisor."""
+        was_running = exec_.running
         try:
             async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
                 await self._wait_for_connection(exec_)
         except TimeoutError:
             raise SandboxGoneError("the sandbox's supervisor does not answer") from None
+        if was_running and exec_.lost and self.link.client is None:
+            raise SandboxGoneError("the sandbox ended")  # a resume or a restore can continue it
         self.signal(exec_, number, first_only=first_only)
 
     def _kill(self, exec_: Exec) -> None:

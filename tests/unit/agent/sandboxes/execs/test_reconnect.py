@@ -264,6 +264,19 @@ async def test_a_signal_fails_if_the_supervisor_does_not_return(
         await execs.signal_when_connected(exec_, 2)
 
 
+@pytest.mark.parametrize("end", ["mark_ended", "mark_saved"])
+async def test_a_waiting_signal_does_not_take_the_end_of_the_sandbox_for_that_of_its_exec(
+    supervisor: Supervisor, execs: ExecManager, end: str
+) -> None:
+    await execs.connect(supervisor.running, None)
+    exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["sh"]))
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    asyncio.get_running_loop().call_soon(getattr(execs, end))
+    with pytest.raises(SandboxGoneError, match="the sandbox ended"):
+        await execs.signal_when_connected(exec_, 2)
+
+
 async def test_an_exec_has_one_place_while_it_runs_also_for_a_restarted_agent(
     supervisor: Supervisor, execs: ExecManager, tmp_path: Path
 ) -> None:
