@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import grpc.aio
+from cachetools import TTLCache
 from google.protobuf import duration_pb2, empty_pb2
 from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import access_pb2_grpc
@@ -44,18 +45,20 @@ from prism_control.calls.forward import Context, forwarded_metadata
 from prism_control.calls.once import has_taken_effect, once, serve_once
 from prism_control.calls.retried_removals import check_older_than_call, newer_than_call
 from prism_control.encoding.rows import timestamp
-from prism_control.state.commands import Command
+from prism_control.state.commands import ONCE_VERSION, Command
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import GENERATED_KEYS_VERSION, TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import (
     PROJECT_TOKENS_MAX,
+    TOKENS_MAX,
     PutToken,
     RemoveToken,
     TokenRow,
 )
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Role
+from prism_daemon_base.reply_cache import KEPT_S
 
 _ROLES: Final = frozenset(map(int, Role))
 #: How long ListTokens waits for the other control nodes.
@@ -93,6 +96,9 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._other_apis = other_apis
         #: The new tokens that wait for their commit, by id. They count for a project's limit.
         self._creating: dict[str, TokenRow] = {}
+        #: For `_has_created`, by id: the digest of the secret of each token that this member has
+        #: recently created. It is empty if a repeat may have replaced the secret.
+        self._created: TTLCache[str, bytes] = TTLCache(TOKENS_MAX, KEPT_S)
         #: Held while the key for tickets is made, so that no call replaces the key of another.
         self._ticket_key_lock = asyncio.Lock()
 
@@ -124,16 +130,22 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
             key = self._token_id(request)
-            if not has_taken_effect(self._api, request):
+            rotates = self._api.machine().command_version < ONCE_VERSION and self._has_created(key)
+            if not (rotates or has_taken_effect(self._api, request)):
                 self._check_new(request.name, project)
             project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             self._creating[key] = row
+            if rotates:
+                self._created[key] = b""
             try:
                 # The first secret is stored nowhere, so a repeat replaces it.
-                return await self._put(once(self._api, request, PutToken(row)), row, secret)
+                command = once(self._api, request, PutToken(row, rotate=rotates))
+                response = await self._put(command, row, secret)
             finally:
                 self._creating.pop(key, None)
+            self._created[key] = row.digest
+            return response
 
         request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, create)
@@ -144,6 +156,21 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         scope = f"{self._api.region()} {me.token_id} {me.project} ".encode()
         digest = hashlib.sha256(scope + request.SerializeToString(deterministic=True))
         return f"tk-{digest.hexdigest()[:20]}"
+
+    def _has_created(self, token_id: str) -> bool:
+        """Return whether an earlier attempt has created a token, while the log records no requests.
+
+        Raises:
+            WrongStateError: It has, and another call has revoked or rotated the token since then.
+        """
+        machine = self._api.machine()
+        row = machine.tokens.rows.get(token_id)
+        digest = self._created.get(token_id)
+        if digest is not None and (row is None or digest not in (row.digest, b"")):
+            raise WrongStateError(
+                f"this request has created the token {token_id}, which was then revoked or rotated"
+            )
+        return row is not None and row.create_ms > machine.now_ms - 1000 * KEPT_S
 
     async def RotateToken(
         self, request: pb.RotateTokenRequest, context: Context

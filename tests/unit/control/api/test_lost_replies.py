@@ -137,10 +137,10 @@ async def call(handler: Handler, request: Any, meanwhile: Callable[[], object] |
 class Services:
     """The services of a leader whose clock is right."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = commands.VERSION) -> None:
         self.leader = Leader()
         self.leader.now_ms = time.time_ns() // 1_000_000
-        self.leader.run(commands.RaiseVersion(commands.VERSION))
+        self.leader.run(commands.RaiseVersion(version))
         self.elect()
 
     def elect(self) -> None:
@@ -509,11 +509,12 @@ async def test_older_members_get_only_commands_that_they_know() -> None:
 # ── Methods that recognize a repeat themselves ───────────────────────────────────────────────────
 
 
+@pytest.mark.parametrize("version", [commands.ONCE_VERSION - 1, commands.VERSION])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 async def test_a_repeated_create_returns_its_token_with_a_valid_secret(
-    has_new_leader: bool,
+    has_new_leader: bool, version: int
 ) -> None:
-    services = Services()
+    services = Services(version)
     request = _request("CreateToken", name="x", role="ROLE_OPERATOR")
     reply = await call(services.serve, request, services.elect if has_new_leader else Mock())
     (row,) = services.leader.machine.tokens.rows.values()
@@ -523,14 +524,18 @@ async def test_a_repeated_create_returns_its_token_with_a_valid_secret(
         await call(services.serve, request, None)
 
 
+@pytest.mark.parametrize("version", [commands.ONCE_VERSION - 1, commands.VERSION])
 @pytest.mark.parametrize("method", ["RevokeToken", "RotateToken"])
-async def test_a_repeated_create_does_not_undo_a_revocation_or_rotation(method: str) -> None:
-    services = Services()
+async def test_a_repeated_create_does_not_undo_a_revocation_or_rotation(
+    method: str, version: int
+) -> None:
+    services = Services(version)
     rows = {}
 
     async def change() -> None:
         await services.serve(_request(method, token="x"))
-        services.elect()
+        if version >= commands.ONCE_VERSION:
+            services.elect()
         rows.update(services.leader.machine.tokens.rows)
 
     request = _request("CreateToken", name="x", role="ROLE_OPERATOR")
