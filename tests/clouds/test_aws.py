@@ -80,6 +80,13 @@ def test_a_machine_without_a_name_tag_does_not_disturb_its_group(ec2: Any) -> No
     assert reservation["Instances"][0]["State"]["Name"] == "running"
 
 
+def test_a_machine_keeps_its_node_if_its_name_tag_is_changed(ec2: Any) -> None:
+    succeed("start", "renamed-1", group="renamed")
+    [machine] = machines(ec2, "renamed-1")
+    ec2.create_tags(Resources=[machine["InstanceId"]], Tags=[{"Key": "Name", "Value": "mine"}])
+    assert succeed("list", group="renamed") == ["renamed-1"]
+
+
 def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: Any) -> None:
     network = ec2.describe_subnets()["Subnets"][0]
     groups = ec2.describe_security_groups()["SecurityGroups"]

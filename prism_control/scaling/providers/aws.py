@@ -25,7 +25,7 @@ _STARTS_MAX: Final = 100
 _PARALLEL_STARTS: Final = 4
 #: A limit of EC2 for one call.
 _STOPS_MAX: Final = 1000
-#: A copy of the tag `Name`. Without it, a machine that loses that tag would seem to be gone.
+#: The node's name. The tag `Name`, which people edit, counts only on a machine that lacks this one.
 _NODE_TAG: Final = "prism-node"
 _ENDED: Final = ("shutting-down", "terminated")
 _NO_CREDENTIALS: Final = "AWS does not accept the credentials of this control node"
@@ -77,7 +77,7 @@ def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
 
 def _name_of(instance: dict[str, Any]) -> str:
     tags: dict[str, str] = {tag["Key"]: tag["Value"] for tag in instance["Tags"]}
-    return tags.get("Name", "").strip() or tags.get(_NODE_TAG, "")
+    return tags.get(_NODE_TAG) or tags.get("Name", "").strip()
 
 
 def _tags(given: dict[str, Any]) -> dict[str, str]:
