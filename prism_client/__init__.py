@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from prism_client.aio.models import ProtectionLag as ProtectionLag
     from prism_client.aio.models import RecordingInfo as RecordingInfo
     from prism_client.aio.models import RegionInfo as RegionInfo
+    from prism_client.aio.models import SandboxEvent as SandboxEvent
     from prism_client.aio.models import SandboxInfo as SandboxInfo
     from prism_client.aio.models import SecretInfo as SecretInfo
     from prism_client.aio.models import SnapshotInfo as SnapshotInfo
@@ -101,8 +102,8 @@ _MODULES = {
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
         "ConnectionInfo ConnectionLog ExecInfo FileEvent FileInfo ImageInfo "
-        "ProtectionLag RecordingInfo RegionInfo SandboxInfo SecretInfo SnapshotInfo VolumeInfo "
-        "WarmedImage"
+        "ProtectionLag RecordingInfo RegionInfo SandboxEvent SandboxInfo SecretInfo SnapshotInfo "
+        "VolumeInfo WarmedImage"
     ),
     "prism_client.aio.results": (
         "DataUnavailableError ExecError ExecTimeoutError LeaseExpiredError Output "

@@ -3,7 +3,7 @@
 import asyncio
 import copy
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final, TypeVar, cast
@@ -274,7 +274,7 @@ class Connection(Router, RecoveryTracker):
         timeout_s: float | None = None,
         idle_timeout_s: float | None = None,
         attempts: Attempts | None = None,
-    ) -> AsyncIterator[Any]:
+    ) -> AsyncGenerator[Any, None]:
         """Make a server-streaming call, and yield its responses. There is no retry.
 
         Args:

@@ -113,6 +113,24 @@ class SandboxInfo:
 
 
 @dataclass(frozen=True)
+class SandboxEvent:
+    """A sandbox that has changed, from `Prism.watch`.
+
+    Attributes:
+        sandbox: The sandbox after the change. The state of a deleted one is DELETED.
+        project: The name of its project.
+        revision: Pass it to `watch` to continue after this event. It is 0 for all initial events
+            but the last, so that an interrupted list begins again.
+        is_initial: Whether the sandbox has not changed, but existed when the watch began.
+    """
+
+    sandbox: SandboxInfo
+    project: str
+    revision: int
+    is_initial: bool
+
+
+@dataclass(frozen=True)
 class RegionInfo:
     """A region, as seen by the cluster that answered the request.
 

@@ -19,9 +19,10 @@ from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import Submission, start_grader
 from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history
-from prism_client.aio.models import RegionInfo, SandboxInfo
+from prism_client.aio.models import RegionInfo, SandboxEvent, SandboxInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations.batches import create_copies, delete_all
+from prism_client.aio.operations.events import follow
 from prism_client.aio.operations.images import new_request
 from prism_client.aio.operations.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.operations.regions import describe_unreachable, list_everywhere, list_regions
@@ -33,7 +34,7 @@ from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
-from prism_client.arguments import check_list, check_texts, to_seconds
+from prism_client.arguments import check_list, check_text, check_texts, to_seconds
 from prism_client.compose.copies import check_writable_binds, refuse_writable_binds
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
@@ -403,6 +404,41 @@ class AsyncPrism(HintsMixin):
         if unreachable:
             raise IncompleteListError("; ".join(map(describe_unreachable, unreachable)), found)
         return found
+
+    def watch(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        sandbox: str = "",
+        all_projects: bool = False,
+        revision: int = 0,
+    ) -> AsyncIterator[SandboxEvent]:
+        """Yield the sandboxes that exist, and then each change, in order and without a gap.
+
+        The watch continues by itself after a broken connection or a change of the leader.
+
+        Example:
+            async for event in prism.watch(labels={"app": "ide"}):
+                print(event.sandbox.name, event.sandbox.state)
+
+        Args:
+            labels: Yield only sandboxes that have all these labels after the change.
+            sandbox: Yield only the sandbox with this id or exact name.
+            all_projects: Yield the sandboxes of all projects. Only operators may do this.
+            revision: The `revision` of an event: yield only the changes after that event.
+
+        Raises:
+            PrismError: With the reason COMPACTED, the cluster no longer has all changes since the
+                revision: watch again without one. Or the cluster has not answered for
+                `request_timeout`: watch again from the last event's revision.
+        """
+        return follow(
+            self._connection,
+            labels=check_texts("labels", labels),
+            sandbox=check_text("sandbox", sandbox),
+            all_projects=all_projects,
+            revision=revision,
+        )
 
     async def regions(self) -> list[RegionInfo]:
         """Return the regions in order of their names; none if the cluster has joined no other."""

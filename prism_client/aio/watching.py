@@ -2,8 +2,8 @@
 
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
 from typing import Final
 
 import grpc
@@ -57,9 +57,16 @@ _ALMOST_OVER_S: Final = 0.05
 
 
 async def watch(
-    connection: Connection, request: pb.WatchSandboxesRequest, deadline: Deadline | None = None
-) -> AsyncIterator[pb.Sandbox]:
+    connection: Connection,
+    request: pb.WatchSandboxesRequest,
+    deadline: Deadline | None = None,
+    *,
+    needs_leader: bool = False,
+) -> AsyncGenerator[pb.Sandbox, None]:
     """Yield each sandbox that changes. A broken stream is resumed at the last revision.
+
+    A control node that is cut off from the others keeps its streams open, but learns of no change.
+    With `needs_leader`, a quiet stream is opened again, which such a node refuses.
 
     Raises:
         RemoteError: OUT_OF_RANGE if the server no longer has the changes since the revision, so
@@ -74,13 +81,24 @@ async def watch(
         )
         try:
             timeout_s = None if deadline is None else max(deadline.left_s, 0.001)
-            async for response in connection.stream(
+            stream = connection.stream(
                 lambda stubs: stubs.sandboxes.WatchSandboxes, request, timeout_s
-            ):
-                reconnection.reset()
-                request.revision = response.revision or request.revision
-                for sandbox in response.sandboxes:
-                    yield sandbox
+            )
+            has_answered = False
+            is_quiet = False
+            async with aclosing(stream):
+                async for response in stream:
+                    reconnection.reset()
+                    # The first response only confirms the revision.
+                    is_quiet = has_answered and response.revision == request.revision
+                    has_answered = True
+                    request.revision = response.revision or request.revision
+                    for sandbox in response.sandboxes:
+                        yield sandbox
+                    if needs_leader and is_quiet:
+                        break
+            if needs_leader and is_quiet:
+                continue
         except (RemoteError, UnreachableError) as broken:
             error = broken
         # Just before the deadline, the server has no time to confirm its leader, and reports a

@@ -1,0 +1,64 @@
+"""Follows the changes of sandboxes without a gap."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.aio.connection import Connection
+from prism_client.aio.models import SandboxEvent, SandboxInfo
+from prism_client.aio.watching import list_sandboxes, watch
+
+#: Time between two lists of a cluster in which nothing has happened yet, not even a node's join.
+_EMPTY_CLUSTER_POLL_S: Final = 0.5
+
+
+async def follow(
+    connection: Connection,
+    *,
+    labels: Mapping[str, str] | None = None,
+    sandbox: str = "",
+    all_projects: bool = False,
+    revision: int = 0,
+) -> AsyncGenerator[SandboxEvent, None]:
+    """Yield each change after a revision. Without a revision, begin with the existing sandboxes.
+
+    Fails like `watch`. The arguments are the fields of a WatchSandboxesRequest.
+    """
+    listed: dict[str, int] = {}
+    if not revision:
+        wanted = pb.ListSandboxesRequest(
+            label_selector=labels, name_part=sandbox, all_projects=all_projects
+        )
+        records, revision = await _list_with_revision(connection, wanted)
+        records = [it for it in records if sandbox in ("", it.id, it.name)]
+        for record in records:
+            listed[record.id] = record.revision
+            # A program that resumes in the middle of the list needs the list again.
+            yield _event(record, revision if record is records[-1] else 0, is_initial=True)
+    request = pb.WatchSandboxesRequest(
+        revision=revision, label_selector=labels, sandbox=sandbox, all_projects=all_projects
+    )
+    async with aclosing(watch(connection, request, needs_leader=True)) as changes:
+        async for record in changes:
+            # A later page of the list can be newer than the revision of the first page.
+            if record.revision > listed.get(record.id, 0):
+                listed.pop(record.id, None)
+                yield _event(record, record.revision, is_initial=False)
+
+
+async def _list_with_revision(
+    connection: Connection, request: pb.ListSandboxesRequest
+) -> tuple[list[pb.Sandbox], int]:
+    """List sandboxes at a revision above 0. For a watch, 0 means "now", which would leave a gap."""
+    while True:
+        records, revision = await list_sandboxes(connection, request)
+        if revision:
+            return records, revision
+        await asyncio.sleep(_EMPTY_CLUSTER_POLL_S)
+
+
+def _event(record: pb.Sandbox, revision: int, *, is_initial: bool) -> SandboxEvent:
+    return SandboxEvent(SandboxInfo.from_proto(record), record.project, revision, is_initial)
