@@ -115,21 +115,21 @@ def positive_duration(name: str, duration: float | str | None) -> Duration | Non
     return to_duration(seconds)
 
 
-def new_ttl(ttl: float | str | None) -> Duration | None:
-    """Return the `ttl` of an update, in which "never" removes the time to live; None for None.
+def new_lifetime(name: str, time: float | str | None) -> Duration | None:
+    """Return the `ttl` or `idle_timeout` of an update, which "never" removes; None for None.
 
     Raises:
         InvalidArgumentError: It is not above 0. A caller could mean "now" by 0.
         TypeError: It is neither a number nor text.
     """
-    if ttl is None:
+    if time is None:
         return None
-    if ttl == "never":
+    if time == "never":
         return Duration()
-    duration = to_duration(max(to_seconds("ttl", ttl), 0))
+    duration = to_duration(max(to_seconds(name, time), 0))
     if duration == Duration():
         raise InvalidArgumentError(
-            f'ttl must be above 0, not {ttl}; to remove it, use "never"', field="ttl"
+            f'{name} must be above 0, not {time}; to remove it, use "never"', field=name
         )
     return duration
 

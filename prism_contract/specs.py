@@ -1,6 +1,7 @@
-"""Derives the spec of a copy of a sandbox, such as a fork, from the spec of the original."""
+"""Compares specs, and derives the spec of a copy, such as a fork, from that of the original."""
 
 import copy
+import hashlib
 import posixpath
 from collections.abc import Sequence
 from typing import Any, Final
@@ -16,6 +17,19 @@ from prism_contract.names import NODE_LABEL, shorten
 PUBLIC_PORT_LABEL: Final = "public.prism/"
 #: Entries of `SandboxSpec.reset`. More are refused.
 _RESETS_MAX: Final = 512
+#: Metadata of a control node's MeasureSandboxes call: a `settings_digest`. The agent then leaves
+#: out the `network` of the usage until these settings are in force too.
+SETTINGS_KEY: Final = "prism-settings"
+
+
+def settings_digest(spec: pb.SandboxSpec) -> str:
+    """Return a digest of the start command and the idle settings, which an update can change."""
+    settings = pb.SandboxSpec(
+        start_command=spec.start_command if spec.HasField("start_command") else None,
+        idle_timeout=spec.idle_timeout,
+        on_idle=spec.on_idle,
+    )
+    return hashlib.sha256(settings.SerializeToString(deterministic=True)).hexdigest()
 
 
 def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec:
@@ -67,7 +81,7 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     targets = {use.path or use.env or use.name for use in changes.secrets}
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
-    if "idle_timeout" in changes.reset and not changes.HasField("idle_timeout"):
+    if not (original.HasField("idle_timeout") or changes.HasField("idle_timeout")):
         spec.ClearField("on_idle")
     spec.MergeFrom(changes)
     spec.ClearField("reset")

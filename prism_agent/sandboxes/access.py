@@ -49,6 +49,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
+from prism_contract.specs import settings_digest
 from prism_daemon_base import loop_turns
 from prism_daemon_base.capabilities import Capability, explain_unsupported
 from prism_daemon_base.limit_use import LimitUse
@@ -127,6 +128,11 @@ class SandboxAccess:
         if (handle := self._state.handles.get(sandbox_id)) and handle.record.awaits_ready:
             await self.histories.wait_for_files(sandbox_id)
         await self._readiness.wait(sandbox_id, request_id)
+
+    async def replace_start_command(self, sandbox_id: str) -> None:
+        """Call `Readiness.replace`. The start commands can change files."""
+        await self.histories.wait_for_files(sandbox_id)
+        await self._readiness.replace(sandbox_id)
 
     @contextlib.asynccontextmanager
     async def open_files(
@@ -427,10 +433,20 @@ class SandboxAccess:
         redactor = Redactor(project, is_complete=not handle.spec.secrets)
         return [*await text_threads.run(project, redactor.programs, programs)]
 
-    def network_in_force(self, sandbox_id: str) -> sandbox_pb2.Network | None:
-        """Return the network of a running sandbox; None while it may be changing."""
+    def network_in_force(
+        self, sandbox_id: str, settings: str | None = None
+    ) -> sandbox_pb2.Network | None:
+        """Return the network of a running sandbox; None while it may be changing.
+
+        The result is also None until the settings with this `settings_digest` are in force.
+        """
         handle = self._state.handles.get(sandbox_id)
-        return None if handle is None or handle.is_resizing else handle.spec.network
+        if handle is None or handle.is_resizing:
+            return None
+        is_replacing = handle.record.must_replace_main and handle.record.phase is Phase.READY
+        if settings and (is_replacing or settings != settings_digest(handle.spec)):
+            return None
+        return handle.spec.network
 
     def layers_with_owners(self) -> list[tuple[str, tuple[str, ...]]]:
         """Return the owner and the layers of each sandbox that has started from a snapshot."""

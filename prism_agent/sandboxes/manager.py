@@ -167,10 +167,12 @@ class SandboxManager:
         self._pause_handler = PauseHandler(state, self._leases, self.histories)
         self._save_handler = SaveHandler(state, self._monitor, self.histories)
         self._departure_handler = DepartureHandler(state)
-        self._resize_handler = ResizeHandler(state, self.histories)
         #: The sandboxes as the node's API uses them.
         self.access = SandboxAccess(
             state, self._reporter, self.histories, self.failed_reads, stopped
+        )
+        self._resize_handler = ResizeHandler(
+            state, self.histories, self.access.replace_start_command
         )
         self._stop_handler = StopHandler(state, self._pause_handler, self._reporter, self.histories)
         self._guards = (

@@ -80,7 +80,7 @@ class Readiness:
             wait = handle.ready_wait = handle.ready_wait or ReadyWait()
             with handle.execs.activity.in_use():
                 async with wait.lock:
-                    if request_id is None and wait.failure:
+                    if request_id is None and wait.failure and handle.ready_wait is wait:
                         return
                     await self._take_turn(handle, wait, request_id)
         last = handle.ready_wait
@@ -88,14 +88,42 @@ class Readiness:
         if last and last.failure and request_id is not None and (has_waited or is_retry):
             raise copy.copy(last.failure)
 
+    async def replace(self, sandbox_id: str) -> None:
+        """Replace the start command of a sandbox if it has changed, and wait for no check.
+
+        Raises:
+            PrismError: The sandbox does not run.
+        """
+        if (handle := self._state.handles.get(sandbox_id)) is not None:
+            wait = handle.ready_wait = handle.ready_wait or ReadyWait()
+            with handle.execs.activity.in_use():
+                async with wait.lock:
+                    await self._replace(handle)
+
+    async def _replace(self, handle: SandboxHandle) -> None:
+        """Do the work of `replace`. The caller holds the lock of the wait."""
+        record = handle.record
+        if not record.must_replace_main:
+            return
+        self._require_running(record.sandbox_id)
+        running = handle.running
+        await start_command.end(handle)
+        self._require_running(record.sandbox_id)
+        if handle.running is running:  # otherwise a new start has run the new command
+            await start_command.run_changed(handle)
+            self._state.batch.put(record)
+
     async def _take_turn(
         self, handle: SandboxHandle, wait: ReadyWait, request_id: str | None
     ) -> None:
-        """Check once, and then pause or decide. A new start makes the result void."""
+        """Check once, and then pause or decide. A new start or command makes the result void."""
         record = handle.record
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        if not record.awaits_ready:
+        if not record.awaits_ready or handle.ready_wait is not wait:
+            return
+        if record.must_replace_main:
+            await self._replace(handle)
             return
         self._require_running(record.sandbox_id)
         if record.awaits_demand:
@@ -111,8 +139,9 @@ class Readiness:
             if problem and not crash and loop.time() - began_s < left_s:
                 await asyncio.sleep(min(max(wait.spent_s / 10, _PAUSE_MIN_S), _PAUSE_MAX_S))
                 return
-        # No command has run yet, so all daemons are those of the start command.
-        sessions = await find_sessions(handle.execs) if record.start_sessions else ()
+        # If no command has run yet, all daemons are those of the start command.
+        owns_daemons = record.start_sessions and not record.has_late_main
+        sessions = await find_sessions(handle.execs) if owns_daemons else ()
         self._require_running(record.sandbox_id)
         if handle.ready_wait is not wait:
             return

@@ -1,10 +1,12 @@
-"""Changes the resource limits and the network rules of sandboxes that have processes."""
+"""Changes the limits, network rules, start command and idle timeout of existing sandboxes."""
 
 import asyncio
 import errno
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from prism_agent.reconciler.model import UP
+from prism_agent.reconciler.model import UP, Phase
+from prism_agent.sandboxes import start_command
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.state import AgentState, log_warning
@@ -15,19 +17,47 @@ _RETRY_S: Final = 5.0
 
 
 class ResizeHandler:
-    """Performs `Resize` actions."""
+    """Performs `Resize` actions. `replace_main` is `SandboxAccess.replace_start_command`."""
 
-    def __init__(self, state: AgentState, histories: Histories) -> None:
+    def __init__(
+        self,
+        state: AgentState,
+        histories: Histories,
+        replace_main: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._replace_main = replace_main
         self._state = state
         self._histories = histories
 
     def resize(self, sandbox_id: str) -> None:
-        """Write the new limits of a sandbox to the journal, then set them."""
-        handle = self._state.update_record(sandbox_id)
-        if handle is not None:
-            handle.update_spec()
-            handle.is_resizing = True
-            self._state.batch.run_after_write(self._resize(handle, handle.record.wanted.spec))
+        """Write the new spec of a sandbox to the journal, then apply it."""
+        state = self._state
+        if (handle := state.update_record(sandbox_id)) is None:
+            return
+        old = handle.spec
+        handle.update_spec()
+        handle.is_resizing = True
+        if handle.running is not None and handle.running.guest.execs is not None:
+            if start_command.of(old) != start_command.of(handle.spec):
+                start_command.mark_changed(handle)
+                state.batch.put(handle.record)
+            if old.idle_timeout != handle.spec.idle_timeout:
+                handle.execs.activity.touch()  # otherwise a new timeout could be over at once
+        if old.idle_timeout != handle.spec.idle_timeout:
+            state.expiry.update(handle)
+        state.batch.run_after_write(self._resize(handle, handle.record.wanted.spec))
+
+    async def _start_new_command(self, handle: SandboxHandle, spec: bytes) -> None:
+        """Replace the start command of a READY sandbox. In any other, the next call does that."""
+        record = handle.record
+        while record.must_replace_main and self._is_wanted(handle, spec):
+            if self._state.reconciler.sandboxes[record.sandbox_id].phase is not Phase.READY:
+                return
+            try:
+                await self._replace_main(record.sandbox_id)
+            except (PrismError, OSError) as error:
+                log_warning("cannot replace the start command of a sandbox yet", record, error)
+                await asyncio.sleep(_RETRY_S)
 
     async def _resize(self, handle: SandboxHandle, spec: bytes) -> None:
         """Set the limits of `spec`, and retry after an error.
@@ -61,6 +91,8 @@ class ResizeHandler:
                 if not retry and record.wanted.spec == spec:
                     handle.is_resizing = False
                 state.perform(state.reconciler.resized(record.sandbox_id, failure))
+            # After the limits and rules, which the new command may need.
+            await self._start_new_command(handle, spec)
             if not retry:
                 return
             await asyncio.sleep(_RETRY_S)

@@ -1,4 +1,4 @@
-"""Starts the command of a sandbox's image, and creates the files and directories that it needs."""
+"""Starts and replaces the start command of a sandbox, and creates the files that it needs."""
 
 import asyncio
 import contextlib
@@ -6,6 +6,7 @@ import logging
 import os
 import posixpath
 import shlex
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,11 +21,13 @@ from prism_agent.guest.files.certificates import write_certificates
 from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.exec import Exec
-from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_agent.sandboxes.execs.start_command import MAIN_ID, stop_signal
 from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
+from prism_agent.sandboxes.history.programs import find_session
 from prism_agent.secret_store import download_mode
 from prism_contract.errors import NotFoundError, NotServedError, PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT, without_owner
+from prism_contract.limits import GRACE_S_DEFAULT
 from prism_contract.names import shorten
 from prism_contract.threads import run_in_thread
 
@@ -33,6 +36,8 @@ logger = logging.getLogger(__name__)
 #: The timeout of `ldconfig`, which normally takes less than a second. The start waits for this
 #: program, and it comes from the user's image.
 _LDCONFIG_S: Final = 10
+#: Time between two lists of the processes that a replaced start command has left.
+_END_POLL_S: Final = 0.05
 
 
 class CannotRunError(StartError):
@@ -61,22 +66,26 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     await _make_directories(handle)
     await _write_certificates(handle, directory)
     await _link_libraries(handle)
-    if not handle.spec.HasField("start_command"):
-        return
     record = handle.record
     spec = handle.spec
-    is_copy = spec.image.startswith(SNAPSHOT)
+    record.must_replace_main = False
+    record.has_late_main &= record.is_first_start
     record.start_sessions = ()
+    record.start_problem = None
+    if not spec.HasField("start_command"):
+        record.awaits_ready = False
+        record.awaits_demand = False
+        return
+    is_copy = spec.image.startswith(SNAPSHOT)
     # The start after a reboot of the node has the same epoch as the start before it.
-    is_first_run = record.is_first_start and _find_main(handle) is None
+    is_first_run = record.is_first_start and not record.has_late_main and _find_main(handle) is None
     is_new = is_first_run and not is_copy
     record.awaits_demand = spec.start_command.on_demand and is_first_run
-    record.start_problem = None
     try:
         if not record.awaits_demand:
             await run(handle)
-    except CannotRunError as error:
-        if is_new:
+    except StartError as error:
+        if is_new or (is_first_run and not isinstance(error, CannotRunError)):
             raise
         record.start_problem = str(error)
         logger.warning(
@@ -85,7 +94,76 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         )
     record.awaits_ready = spec.start_command.HasField("ready_check") or record.awaits_demand
     record.awaits_ready |= is_copy and record.start_problem is not None
+    record.awaits_ready |= record.must_replace_main  # an update has arrived meanwhile
     handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
+
+
+def of(spec: sandbox_pb2.SandboxSpec) -> sandbox_pb2.StartCommand | None:
+    """Return the start command of a spec. An empty message means the image's own command."""
+    return spec.start_command if spec.HasField("start_command") else None
+
+
+def mark_changed(handle: SandboxHandle) -> None:
+    """Hold the next commands until the start command is replaced, and the new one is ready."""
+    record = handle.record
+    record.must_replace_main = True
+    record.has_late_main = True
+    record.awaits_ready = True
+    # The lock stays, so that only one task at a time replaces the command.
+    handle.ready_wait = ReadyWait(lock=(handle.ready_wait or ReadyWait()).lock)
+
+
+async def end(handle: SandboxHandle) -> None:
+    """End the start command with the other processes of its session, so that its ports are free."""
+    execs = handle.execs
+    running = handle.running
+    main = _find_main(handle)
+    if running is None or main is None or not main.running:
+        return
+    session = main.pid
+
+    async def has_ended(timeout_s: float) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await main.wait()
+                while handle.running is running and await find_session(execs, session):  # noqa: ASYNC110
+                    await asyncio.sleep(_END_POLL_S)
+                return True
+        return False
+
+    has_own_grace = handle.spec.HasField("stop_grace_period")
+    own_grace_s = handle.spec.stop_grace_period.ToMilliseconds() / 1000
+    # A shell or npm does not pass the signal on to the server, so all processes get it.
+    execs.signal(main, stop_signal(running.config))
+    if await has_ended(own_grace_s if has_own_grace else GRACE_S_DEFAULT):
+        return
+    if main.running:
+        execs.signal(main, signal.SIGKILL)
+    elif (pids := await find_session(execs, session)) and handle.running is running:
+        # The supervisor sends signals only to an exec whose first process runs.
+        argv = ["/bin/sh", "-c", 'kill -KILL "$@"', "sh", *map(str, pids)]
+        await execs.start(sandbox_pb2.ExecStart(argv=argv, user="0", detach=True, helper=True))
+    await has_ended(limits.SUPERVISOR_TIMEOUT_S)
+
+
+async def run_changed(handle: SandboxHandle) -> None:
+    """Run the start command after `end`. If it cannot run, the next command learns of that."""
+    record = handle.record
+    running = handle.running
+    wait = handle.ready_wait
+    record.awaits_demand = False
+    record.start_sessions = ()
+    record.start_problem = None
+    problem = None
+    if handle.spec.HasField("start_command"):
+        try:
+            await run(handle)
+        except StartError as error:
+            problem = str(error)
+    # A newer command needs another replacement.
+    if handle.running is running and handle.ready_wait is wait:
+        record.start_problem = problem
+        record.must_replace_main = False
 
 
 async def run(handle: SandboxHandle) -> None:
@@ -111,7 +189,7 @@ async def run(handle: SandboxHandle) -> None:
     except SandboxGoneError:
         raise
     except PrismError as error:
-        if record.awaits_demand and error.origin == "cluster":
+        if (record.awaits_demand or record.must_replace_main) and error.origin == "cluster":
             raise
         raise CannotRunError(error.message) from None
 
@@ -127,6 +205,7 @@ async def resume(handle: SandboxHandle, directory: Path) -> None:
     """Set up a resumed sandbox. Its command still runs, but in a copy it may not be ready yet."""
     if not handle.record.wanted.resumes:
         handle.record.awaits_ready = handle.spec.start_command.HasField("ready_check")
+        handle.record.awaits_ready |= handle.record.must_replace_main
     await _write_certificates(handle, directory)
 
 

@@ -29,7 +29,7 @@ from prism_agent.storage.usage_ledger import UsageLedger
 logger = logging.getLogger(__name__)
 
 
-def log_warning(message: str, record: Record, error: OSError) -> None:
+def log_warning(message: str, record: Record, error: Exception) -> None:
     """Log an error after which the agent retries, or continues without the failed step."""
     logger.warning(message, extra={"sandbox": record.sandbox_id, "error": str(error)})
 

@@ -50,6 +50,10 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     start_sessions: tuple[int, ...] = ()
     #: Whether the start command waits for the first exec or connection.
     awaits_demand: bool = False
+    #: Whether an update has changed the start command, and the earlier one may still run.
+    must_replace_main: bool = False
+    #: Whether the start command was changed after other commands may have run.
+    has_late_main: bool = False
     #: Whether its machine was killed before it had written its disk. A start resets this.
     has_lost_writes: bool = False
 

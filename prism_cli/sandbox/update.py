@@ -9,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_cli.command import command, takes_options
 from prism_cli.global_options import nothing_to_change
 from prism_cli.sandbox.create import flags
-from prism_cli.sandbox.create.request import spec_of
+from prism_cli.sandbox.create.request import update_of
 from prism_cli.sandbox.lifecycle import change_each
 from prism_cli.sandbox.options import Name, Names
 from prism_cli.settings import Settings
@@ -39,6 +39,17 @@ _Label = Annotated[
 _DenyAll = Annotated[
     bool, typer.Option("--deny-all", help="Remove all network rules. A private network stays.")
 ]
+_StartCommand = Annotated[
+    str | None,
+    typer.Option(
+        "--start-command",
+        metavar="COMMAND",
+        help="Shell command that replaces the start command: it runs now, and at each start.",
+    ),
+]
+_NoStartCommand = Annotated[
+    bool, typer.Option("--no-start-command", help="End and remove the start command.")
+]
 
 
 @command(
@@ -49,6 +60,8 @@ _DenyAll = Annotated[
         "prismctl sandbox update web --reserved-memory 1Gi --reserved-cpu 500m",
         "prismctl sandbox update web --ttl 2h",
         "prismctl sandbox update web --ttl never",
+        "prismctl sandbox update web --idle-timeout 10m --on-idle stop",
+        "prismctl sandbox update web --start-command 'sleep 1d' --ready-check true",
         "prismctl sandbox update web --label team=search --label old=",
         "prismctl sandbox update web --allow 203.0.113.0/24:443 --allow-dns pypi.org",
     ],
@@ -57,6 +70,11 @@ _DenyAll = Annotated[
     flags.parameters(
         "allow",
         "allow_dns",
+        "ready_check",
+        "ready_timeout",
+        "stateless",
+        idle_timeout="New idle timeout, counted from now, such as 10m, or never.",
+        on_idle="What to do after the idle timeout.",
         cpu="CPU limit in cores, such as 2 or 500m.",
         memory="Memory limit, such as 1Gi.",
         reserved_cpu="CPU time guaranteed to the sandbox on a busy node, such as 500m; 1m releases "
@@ -74,8 +92,10 @@ def update(
     ttl: _Ttl = None,
     label: _Label = None,
     deny_all: _DenyAll = False,
+    start_command: _StartCommand = None,
+    no_start_command: _NoStartCommand = False,
 ) -> None:
-    """Change the limits, labels, network rules or expiration time of sandboxes while they run.
+    """Change the limits, labels, network rules, timeouts or start command of sandboxes.
 
     New limits apply without a restart. The exceptions are the disk limit, the process limit with
     gvisor, and the memory and process limits with vm. The node must have enough free capacity for
@@ -91,21 +111,23 @@ def update(
     New network rules replace all earlier ones, and end the connections of the sandbox. To add a
     rule, use `prismctl sandbox allow`.
     """
-    spec = spec_of(flags.read_flags(given))
-    limits = spec.limits
-    labels = quantities.parse_pairs(label, "--label", "team=search")
-    if deny_all and spec.HasField("network"):
+    if no_start_command and start_command is not None:
+        raise typer.BadParameter(
+            "cannot be used with --start-command", param_hint="--no-start-command"
+        )
+    start = {"start_command": False if no_start_command else start_command}
+    request = update_of(flags.read_flags(given) | start)
+    request.labels.update(quantities.parse_pairs(label, "--label", "team=search"))
+    if deny_all and request.HasField("network"):
         raise typer.BadParameter(
             "cannot be used with --allow or --allow-dns", param_hint="--deny-all"
         )
     if deny_all:
-        spec.network.mode = sandbox_pb2.NETWORK_MODE_EGRESS
-    network = spec.network if spec.HasField("network") else None
-    if not limits.ByteSize() and not labels and ttl is None and network is None:
-        raise nothing_to_change()
-    request = sandbox_pb2.UpdateSandboxRequest(limits=limits, labels=labels, network=network)
+        request.network.mode = sandbox_pb2.NETWORK_MODE_EGRESS
     if ttl is not None:
         request.ttl.FromNanoseconds(round(ttl * 1e9))
+    if not request.ByteSize():
+        raise nothing_to_change()
     change_each(settings, names, "updating", partial(sandboxes.update, changes=request))
 
 

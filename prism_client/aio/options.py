@@ -74,7 +74,7 @@ class StageOptions(TypedDict, total=False):
     history_output: int | str
     mark_port: int
     model: str
-    start_command: bool | Sequence[str]
+    start_command: bool | str | Sequence[str]
     ready_check: int | str
     ready_timeout: float | str
     stateless: bool
@@ -183,7 +183,8 @@ class SandboxOptions(StageOptions, total=False):
             "https://api.example.com". The sandbox can reach it. With a history, each request to it
             becomes a step.
         start_command: True starts the image's own command, such as a database; a sequence replaces
-            its arguments. It runs again after a restore, and in each copy.
+            its arguments, and so does a string, which `sh -c` runs. The command runs again after a
+            restore, and in each copy.
         ready_check: With `start_command`: a port that must accept connections, or a shell command
             that must succeed. After each start, commands and connections wait for that.
         ready_timeout: How long they wait. Then commands fail once with the reason SERVER_NOT_READY.

@@ -37,9 +37,9 @@ from prism_client.aio.results import Result, Usage
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_client.aio.watching import report_refusals, wait_for_start
-from prism_client.arguments import new_ttl, to_bytes, to_seconds
+from prism_client.arguments import to_bytes, to_seconds
 from prism_client.hints import HintsMixin
-from prism_client.options.apply import make_spec, name_option
+from prism_client.options.apply import make_update, name_option
 from prism_client.ports import to_target
 from prism_client.spec_texts import parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -447,8 +447,14 @@ class AsyncSandbox(HintsMixin):
         reserved_memory: int | str | None = None,
         allow: Sequence[str] | None = None,
         allow_dns: Sequence[str] | None = None,
+        idle_timeout: float | str | None = None,
+        on_idle: str | None = None,
+        start_command: bool | str | Sequence[str] | None = None,
+        ready_check: int | str | None = None,
+        ready_timeout: float | str | None = None,
+        stateless: bool | None = None,
     ) -> None:
-        """Change the settings of a running sandbox. Settings that you omit stay unchanged.
+        """Change the settings of the sandbox. Settings that you omit stay unchanged.
 
         Args:
             ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
@@ -465,13 +471,23 @@ class AsyncSandbox(HintsMixin):
                 `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
                 rules are in effect when the call returns. To add a rule, call the method `allow`.
             allow_dns: Names that the sandbox may connect to.
+            idle_timeout: As in `create`. The idle time begins again. "never" removes the timeout,
+                and keeps `on_idle` for a later one.
+            on_idle: As in `create`.
+            start_command: As in `create`. It replaces the earlier one with its check, and starts
+                now if the sandbox runs and the command is another one. False ends and removes it.
+            ready_check: With `start_command`: as in `create`. Later commands wait for it.
+            ready_timeout: With `start_command`: as in `create`.
+            stateless: With `start_command`: as in `create`.
 
         Raises:
             NoCapacityError: The node lacks the resources. Nothing has changed.
-            WrongStateError: The sandbox has no network and cannot get one; see `allow`.
+            WrongStateError: The sandbox has no network and cannot get one; see `allow`. Or it is
+                paused to disk, and so keeps its start command.
         """
-        spec = make_spec(
+        request = make_update(
             {
+                "ttl": ttl,
                 "labels": labels,
                 "cpu": cpu,
                 "memory": memory,
@@ -481,14 +497,14 @@ class AsyncSandbox(HintsMixin):
                 "reserved_memory": reserved_memory,
                 "allow": allow,
                 "allow_dns": allow_dns,
+                "idle_timeout": idle_timeout,
+                "on_idle": on_idle,
+                "start_command": start_command,
+                "ready_check": ready_check,
+                "ready_timeout": ready_timeout,
+                "stateless": stateless,
             }
         )
-        request = pb.UpdateSandboxRequest(labels=spec.labels, ttl=new_ttl(ttl))
-        if spec.limits.ByteSize():
-            request.limits.CopyFrom(spec.limits)
-        if allow is not None or allow_dns is not None:
-            request.network.CopyFrom(spec.network)
-            request.network.mode = pb.NETWORK_MODE_EGRESS  # also without any rule
         await self._wait_for_start()
         try:
             await sandboxes.update(self._reference, request)

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.arguments import new_lifetime
 from prism_client.options.table import OPTIONS, Option
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import reset
@@ -62,6 +63,27 @@ def make_spec(options: Mapping[str, Any]) -> pb.SandboxSpec:
     request = pb.CreateSandboxRequest()
     apply_options(request, options)
     return request.spec
+
+
+def make_update(options: Mapping[str, Any]) -> pb.UpdateSandboxRequest:
+    """Return the request that changes these options. It fails like `apply_options`.
+
+    "never" removes `ttl` and `idle_timeout`, and False removes `start_command`.
+    """
+    spec = make_spec({**options, "ttl": None, "idle_timeout": None})
+    request = pb.UpdateSandboxRequest(
+        labels=spec.labels,
+        limits=spec.limits if spec.limits.ByteSize() else None,
+        ttl=new_lifetime("ttl", options.get("ttl")),
+        idle_timeout=new_lifetime("idle_timeout", options.get("idle_timeout")),
+        on_idle=spec.on_idle,
+        start_command=spec.start_command if spec.HasField("start_command") else None,
+        remove_start_command=options.get("start_command") is False,
+    )
+    if options.get("allow") is not None or options.get("allow_dns") is not None:
+        request.network.CopyFrom(spec.network)
+        request.network.mode = pb.NETWORK_MODE_EGRESS  # also without any rule
+    return request
 
 
 def _set(request: pb.CreateSandboxRequest, option: Option, value: Any) -> None:

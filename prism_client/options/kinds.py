@@ -143,6 +143,10 @@ def _read_only(name: str, value: Any) -> bool:
 def _start_command(name: str, args: Any) -> pb.StartCommand | None:
     if isinstance(args, bool):
         return pb.StartCommand() if args else None
+    if isinstance(args, str):  # like the shell form of a Dockerfile's CMD
+        if not args.strip():
+            raise InvalidArgumentError("is empty")
+        return pb.StartCommand(args=["/bin/sh", "-c", args])
     return pb.StartCommand(args=[check_text(name, each) for each in _items(name, args)])
 
 
@@ -184,7 +188,7 @@ SWITCH: Final = Kind(Shape.SWITCH, "", _switch)
 #: A switch that sets a label.
 LABEL_SWITCH: Final = Kind(Shape.SWITCH, "", lambda name, it: _switch(name, it) and "true")
 READ_ONLY: Final = Kind(Shape.SWITCH, "", _read_only)
-#: A switch, or the arguments of the command.
+#: A switch, the arguments of the command, or a command for the shell.
 START_COMMAND: Final = Kind(Shape.SWITCH, "", _start_command)
 IMAGE: Final = Kind(
     Shape.TEXT, "IMAGE", lambda name, it: None if it == HOST_IMAGE else check_text(name, it)

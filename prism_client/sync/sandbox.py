@@ -354,8 +354,14 @@ class Sandbox(HintsMixin):
         reserved_memory: int | str | None = None,
         allow: Sequence[str] | None = None,
         allow_dns: Sequence[str] | None = None,
+        idle_timeout: float | str | None = None,
+        on_idle: str | None = None,
+        start_command: bool | str | Sequence[str] | None = None,
+        ready_check: int | str | None = None,
+        ready_timeout: float | str | None = None,
+        stateless: bool | None = None,
     ) -> None:
-        """Change the settings of a running sandbox. Settings that you omit stay unchanged.
+        """Change the settings of the sandbox. Settings that you omit stay unchanged.
 
         Args:
             ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
@@ -372,10 +378,19 @@ class Sandbox(HintsMixin):
                 `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
                 rules are in effect when the call returns. To add a rule, call the method `allow`.
             allow_dns: Names that the sandbox may connect to.
+            idle_timeout: As in `create`. The idle time begins again. "never" removes the timeout,
+                and keeps `on_idle` for a later one.
+            on_idle: As in `create`.
+            start_command: As in `create`. It replaces the earlier one with its check, and starts
+                now if the sandbox runs and the command is another one. False ends and removes it.
+            ready_check: With `start_command`: as in `create`. Later commands wait for it.
+            ready_timeout: With `start_command`: as in `create`.
+            stateless: With `start_command`: as in `create`.
 
         Raises:
             NoCapacityError: The node lacks the resources. Nothing has changed.
-            WrongStateError: The sandbox has no network and cannot get one; see `allow`.
+            WrongStateError: The sandbox has no network and cannot get one; see `allow`. Or it is
+                paused to disk, and so keeps its start command.
         """
         run(
             self._async.update(
@@ -389,6 +404,12 @@ class Sandbox(HintsMixin):
                 reserved_memory=reserved_memory,
                 allow=allow,
                 allow_dns=allow_dns,
+                idle_timeout=idle_timeout,
+                on_idle=on_idle,
+                start_command=start_command,
+                ready_check=ready_check,
+                ready_timeout=ready_timeout,
+                stateless=stateless,
             )
         )
 

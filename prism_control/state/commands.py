@@ -54,8 +54,8 @@ from prism_control.state.volumes import CreateVolume, RemoveVolume
 
 #: Version of the commands that this release can apply.
 VERSION: Final = 3
-#: The first version with `UpdateSandbox.removes_ttl`.
-REMOVES_TTL_VERSION: Final = 3
+#: The first version with `UpdateSandbox.removes_ttl` and the fields after it.
+FULL_UPDATE_VERSION: Final = 3
 #: The first command version with `RegisterNode.must_exist`.
 MUST_EXIST_VERSION: Final = 3
 
@@ -338,7 +338,7 @@ class ExpireSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=12):
 
 
 class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Changes the labels, time to live, limits or network rules of a sandbox.
+    """Changes the labels, time to live, limits, network rules or other settings of a sandbox.
 
     Result: Ok, or Refused (NOT_FOUND, WRONG_STATE, INVALID, NO_CAPACITY); then nothing is changed.
 
@@ -351,7 +351,10 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
         reserved_cpu_millicores: The new CPU reservation; 0 means unchanged.
         reserved_memory_bytes: The same for memory.
         added_egress: Network rules to add to the existing ones; None if there is none.
-        removes_ttl: Whether the sandbox no longer expires. Needs `REMOVES_TTL_VERSION`.
+        removes_ttl: Whether the sandbox no longer expires. Needs `FULL_UPDATE_VERSION`.
+        for_agent: Fields to replace in `Spec.for_agent`: the number of each, and its encoding with
+            the tag. An empty encoding removes the field. Needs `FULL_UPDATE_VERSION`.
+        replaces_programs: Whether `for_agent` has the start command.
     """
 
     request_id: str
@@ -370,6 +373,8 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
     kept: KeptRoom | None = None
     added_egress: Egress | None = None
     removes_ttl: bool = False
+    for_agent: tuple[tuple[int, bytes], ...] = ()
+    replaces_programs: bool = False
 
     @property
     def has_limits(self) -> bool:

@@ -1,9 +1,12 @@
-"""Changes the labels, deadline, limits and network rules of a sandbox.
+"""Changes the labels, deadline, limits, network rules and other settings of a sandbox.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
 
 from __future__ import annotations
+
+from operator import itemgetter
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,9 +37,14 @@ from prism_control.state.specs import (
 )
 from prism_control.state.tables import Tables
 
+#: Protobuf's wire type for a value that begins with its length.
+_LENGTH_DELIMITED: Final = 2
+#: The size of a value, for the wire types that have a fixed one.
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+
 
 def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
-    """Change the labels, deadline, limits or network rules of a sandbox."""
+    """Change the labels, deadline, limits, network rules or other settings of a sandbox."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
@@ -76,10 +84,50 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         if (refused := check_egress(tables, row, egress)) is not None:
             return refused
         spec = replace(spec, egress=egress)
+    if command.for_agent:
+        # Saved programs would resume with the earlier command.
+        if command.replaces_programs and (row.saved is not None or row.state in SAVING_STATES):
+            return wrong_state(row, "given another start command: resume it first")
+        spec = replace(spec, for_agent=replace_fields(spec.for_agent, dict(command.for_agent)))
     if spec == row.spec and expire_ms == row.expire_ms:
         return Ok(row)
     refused = check_row_bytes(tables, row.project, spec_bytes(spec) - spec_bytes(row.spec))
     return refused or Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
+
+
+def replace_fields(message: bytes, fields: dict[int, bytes]) -> bytes:
+    """Return an encoded protobuf message with other fields, in the order of their numbers.
+
+    The state machine must not use generated code, whose output can differ between control nodes.
+    The API cannot do this either: of two concurrent updates, one would be lost.
+    """
+    parts = list(fields.items())
+    end = 0
+    while end < len(message):
+        begin = end
+        tag, end = _read_varint(message, end)
+        number, wire_type = divmod(tag, 8)
+        if wire_type in _FIXED_BYTES:
+            end += _FIXED_BYTES[wire_type]
+        else:
+            value, end = _read_varint(message, end)
+            if wire_type == _LENGTH_DELIMITED:
+                end += value
+        if number not in fields:
+            parts.append((number, message[begin:end]))
+    parts.sort(key=itemgetter(0))
+    return b"".join(encoded for _, encoded in parts)
+
+
+def _read_varint(data: bytes, begin: int) -> tuple[int, int]:
+    """Return the varint at a position, and the position after it."""
+    value = 0
+    end = begin
+    while True:
+        value |= (data[end] & 0x7F) << 7 * (end - begin)
+        end += 1
+        if data[end - 1] < 0x80:
+            return value, end
 
 
 def resized(spec: Spec, command: UpdateSandbox) -> Spec:

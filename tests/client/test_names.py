@@ -176,8 +176,9 @@ def test_options_of_a_new_sandbox_have_the_same_names() -> None:
 
 def test_options_of_an_update_have_the_same_names() -> None:
     of_sdk = arguments(sdk.Sandbox.update)
-    assert of_sdk <= fields(pb.UpdateSandboxRequest.DESCRIPTOR)
-    assert of_sdk == flags("sandbox update") - {"deny_all"}
+    of_start_command = {"ready_check", "ready_timeout", "stateles"}
+    assert of_sdk - of_start_command <= fields(pb.UpdateSandboxRequest.DESCRIPTOR)
+    assert of_sdk == flags("sandbox update") - {"deny_all", "no_start_command"}
     assert of_sdk <= flags("sandbox create")
 
 

@@ -120,7 +120,10 @@ class LossLister:
 
     async def update(self, appender: StepAppender, steps: Sequence[PendingStep]) -> None:
         """Set the lists with which an appender stores these steps."""
-        if appender.has_start_command and (argv := self._start_command()):
+        spec = self._handle.spec  # an update can change it
+        if not spec.HasField("start_command") or spec.start_command.stateless:
+            appender.has_start_command = False
+        elif argv := self._start_command():
             appender.has_start_command = not only_keeps_alive(argv)
         if steps[-1].step.kind == history_pb2.STEP_KIND_START:
             # A resumed machine cannot list its programs yet, so a recovery must assume some.
@@ -287,6 +290,11 @@ async def find_sessions(execs: ExecManager) -> tuple[int, ...]:
     """Return the sessions of all orphans."""
     processes = (await _list_processes(execs))[0]
     return tuple({it.session for it in processes if it.parent <= 1})[:_ORPHANS_MAX]
+
+
+async def find_session(execs: ExecManager, session: int) -> list[int]:
+    """Return the ids of the processes of a session."""
+    return [it.pid for it in (await _list_processes(execs))[0] if it.session == session]
 
 
 def _orphans(

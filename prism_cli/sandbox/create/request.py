@@ -7,7 +7,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import flag_error
 from prism_client.aio.options import request_for
-from prism_client.options.apply import make_spec
+from prism_client.options.apply import make_spec, make_update
 from prism_client.options.table import OPTIONS
 from prism_contract.errors import InvalidArgumentError
 
@@ -32,6 +32,11 @@ def spec_of(options: Mapping[str, Any]) -> pb.SandboxSpec:
     return _check_flags(make_spec, options)
 
 
+def update_of(options: Mapping[str, Any]) -> pb.UpdateSandboxRequest:
+    """Return the request that changes these options. It fails like `make_request`."""
+    return _check_flags(make_update, options)
+
+
 def _check_flags(
     build: Callable[[Mapping[str, Any]], _Built], options: Mapping[str, Any]
 ) -> _Built:
@@ -46,5 +51,7 @@ def _check_flags(
         option = OPTIONS[error.field]
         problem = option.problem(error)
         if option.needs == "start_command" and not options.get(option.needs):
-            problem = "add --start-command, or a command after --"
+            problem = "add --start-command"
+            if build is not make_update:
+                problem += ", or a command after --"
         raise flag_error(option, problem) from None

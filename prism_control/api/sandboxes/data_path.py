@@ -65,12 +65,12 @@ from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call import ServerCall
 
-#: How long UpdateSandbox waits for new network rules.
-_NETWORK_WAIT_MAX_S: Final = 20.0
+#: How long UpdateSandbox waits for the node to apply new settings.
+_SETTINGS_WAIT_MAX_S: Final = 20.0
 #: First interval between the polls of that wait. It grows by half with each poll.
-_NETWORK_POLL_MIN_S: Final = 0.02
+_SETTINGS_POLL_MIN_S: Final = 0.02
 #: The interval stops growing here, which bounds the delay of the response.
-_NETWORK_POLL_MAX_S: Final = 0.5
+_SETTINGS_POLL_MAX_S: Final = 0.5
 
 
 def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
@@ -249,27 +249,28 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
                 proto.usage.CopyFrom(usage)
         return proto
 
-    async def _wait_for_network(self, changed: sandbox_pb2.Sandbox, context: Context) -> None:
-        """Wait until the node applies the network rules of a sandbox, or newer ones.
+    async def _wait_for_settings(self, changed: sandbox_pb2.Sandbox, context: Context) -> None:
+        """Wait until the node applies the changed settings of a sandbox, or newer ones.
 
         Raises:
-            NodeUnreachableError: The node has not applied the rules in time.
+            NodeUnreachableError: The node has not applied the settings in time.
         """
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + min(time_left_s(context) - probes.TIMEOUT_S, _NETWORK_WAIT_MAX_S)
-        backoff = Backoff(_NETWORK_POLL_MIN_S, _NETWORK_POLL_MAX_S, factor=1.5, jitter=0)
+        end_s = loop.time() + min(time_left_s(context) - probes.TIMEOUT_S, _SETTINGS_WAIT_MAX_S)
+        backoff = Backoff(_SETTINGS_POLL_MIN_S, _SETTINGS_POLL_MAX_S, factor=1.5, jitter=0)
         while True:
             row = self._api.machine().sandbox_by_id(changed.id)
             # The copy of the state on this control node can be behind.
             if row is not None and row.revision >= changed.revision:
                 if row.state not in HAS_PROCESSES and not lets_calls_finish(row):
                     return
-                wanted = sandbox_proto(row).spec.network
-                if any(each.network == wanted for each in await probes.usages(self._api, row)):
-                    return
+                wanted = sandbox_proto(row).spec
+                for usage in await probes.usages(self._api, row, settings=wanted):
+                    if usage.HasField("network") and usage.network == wanted.network:
+                        return
             if loop.time() >= end_s:
                 raise NodeUnreachableError(
-                    f"the new network rules of sandbox {changed.name} are saved, but its node has "
+                    f"the new settings of sandbox {changed.name} are saved, but its node has "
                     "not applied them yet; repeat the call to wait for that"
                 )
             await asyncio.sleep(backoff.next_s())

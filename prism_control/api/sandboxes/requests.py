@@ -421,6 +421,8 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         labels=pairs(names.validate_labels(request.labels, "labels")),
         ttl_ms=specs.parse_new_ttl_ms(request),
         removes_ttl=specs.removes_ttl(request),
+        for_agent=specs.parse_new_agent_fields(request),
+        replaces_programs=request.HasField("start_command") or request.remove_start_command,
         project=current_project(),
         egress=specs.parse_new_network(request),
         added_egress=parse_added_rules(request),

@@ -35,7 +35,11 @@ from prism_control.api.sandboxes.requests import (
     update_command,
 )
 from prism_control.api.sandboxes.restores import check_restore, restore
-from prism_control.api.sandboxes.specs import removes_ttl
+from prism_control.api.sandboxes.specs import (
+    check_new_agent_fields,
+    parse_new_agent_fields,
+    removes_ttl,
+)
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.batching.rates import WatchRates
 from prism_control.calls import validation
@@ -56,7 +60,7 @@ from prism_control.data.histories.first_files import protect_creates
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import WatchEventCache, encode_row
 from prism_control.encoding.rows import sandbox_proto
-from prism_control.state.commands import REMOVES_TTL_VERSION, Command, PauseSandbox, StopSandbox
+from prism_control.state.commands import FULL_UPDATE_VERSION, Command, PauseSandbox, StopSandbox
 from prism_control.state.events import SandboxChanged
 from prism_control.state.model import SandboxRow, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
@@ -258,27 +262,31 @@ class SandboxServicer(DataPath):
     async def UpdateSandbox(
         self, request: sandbox_pb2.UpdateSandboxRequest, context: Context
     ) -> sandbox_pb2.Sandbox:
-        """Change labels, expiry time, limits or network rules of a sandbox."""
+        """Change labels, expiry time, limits, network rules or other settings of a sandbox."""
 
         def check() -> None:
             known = self._api.machine().sandbox(request.sandbox, current_project())
             check_disk_limit(request, known)
+            if known is not None:
+                check_new_agent_fields(request, known.spec)
 
-        if removes_ttl(request):
+        has_agent_fields = bool(parse_new_agent_fields(request))
+        if removes_ttl(request) or has_agent_fields:
             refusal = (
-                "ttl: not all control nodes have reported a release that can remove it: finish the "
-                "upgrade first"
+                "not all control nodes have reported a release that can remove a ttl, or change a "
+                "start command or an idle timeout: finish the upgrade first"
             )
-            await require_version(self._api, REMOVES_TTL_VERSION, time_left_s(context), refusal)
-        adds_rules = bool(request.add_allow or request.add_allow_dns)
-        if adds_rules and (row := self._api.machine().sandbox(request.sandbox, current_project())):
-            # Wait for a start in progress, because it would not apply the new rules.
+            await require_version(self._api, FULL_UPDATE_VERSION, time_left_s(context), refusal)
+        waits_for_start = bool(request.add_allow or request.add_allow_dns) or has_agent_fields
+        row = self._api.machine().sandbox(request.sandbox, current_project())
+        if waits_for_start and row is not None:
+            # Wait for a start in progress, because it would not apply the change.
             await self._waiter.wait_if_starting(row, time_left_s(context))
         changed = await self._change(request, context, update_command, check)
-        if request.HasField("network") or adds_rules:
+        if request.HasField("network") or waits_for_start:
             # A response that was forwarded from the leader is still serialized.
             changed = sandbox_pb2.Sandbox.FromString(encode(changed))
-            await self._wait_for_network(changed, context)
+            await self._wait_for_settings(changed, context)
         return changed
 
     async def DeleteSandbox(  # type: ignore[override]  # encoded already

@@ -97,6 +97,50 @@ def parse_new_ttl_ms(request: sandbox_pb2.UpdateSandboxRequest) -> int:
     return _lifetime_ms(request.ttl if is_set else None, "ttl")
 
 
+def parse_new_agent_fields(
+    request: sandbox_pb2.UpdateSandboxRequest,
+) -> tuple[tuple[int, bytes], ...]:
+    """Return the `UpdateSandbox.for_agent` of an update.
+
+    Raises:
+        InvalidArgumentError: A field is invalid.
+    """
+    changes: dict[str, Any] = {}
+    if request.remove_start_command:
+        if request.HasField("start_command"):
+            text = "remove_start_command: cannot be used with start_command"
+            raise InvalidArgumentError(text, field="remove_start_command")
+        changes["start_command"] = None
+    elif request.HasField("start_command"):
+        given = sandbox_pb2.SandboxSpec(start_command=request.start_command)
+        given.start_command.on_demand = False
+        changes["start_command"] = _check_start_command(given, image="")
+    if request.HasField("idle_timeout"):
+        timeout = request.idle_timeout if request.idle_timeout.ByteSize() else None
+        changes["idle_timeout"] = duration(_lifetime_ms(timeout, "idle_timeout"))
+    if request.on_idle:
+        # `check_new_agent_fields` looks for the timeout.
+        given = sandbox_pb2.SandboxSpec(on_idle=request.on_idle, idle_timeout={"seconds": 1})
+        changes["on_idle"] = _check_on_idle(given)
+    fields = sandbox_pb2.SandboxSpec.DESCRIPTOR.fields_by_name
+    return tuple(
+        (fields[name].number, sandbox_pb2.SandboxSpec(**{name: value}).SerializeToString())
+        for name, value in changes.items()
+    )
+
+
+def check_new_agent_fields(request: sandbox_pb2.UpdateSandboxRequest, spec: Spec) -> None:
+    """Raise InvalidArgumentError if an update does not fit the other settings of its sandbox."""
+    if request.HasField("start_command"):
+        given = sandbox_pb2.SandboxSpec(start_command=request.start_command)
+        _check_start_command(given, spec.image)
+    if request.on_idle:
+        is_new = request.HasField("idle_timeout")
+        timed = request if is_new else sandbox_pb2.SandboxSpec.FromString(spec.for_agent)
+        if not timed.idle_timeout.ByteSize():
+            raise InvalidArgumentError("on_idle: give an idle timeout too", field="on_idle")
+
+
 def parse_new_limits(requested: sandbox_pb2.Limits) -> dict[str, int]:
     """Return the limits and reservations of an update, by name; 0 means no change.
 

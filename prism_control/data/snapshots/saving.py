@@ -85,13 +85,18 @@ def _apply_updates(sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
     """Set the parts of the spec that can change, because the node may have older ones.
 
     New labels alone cause no assignment. The node of a sandbox without processes gets new limits
-    and network rules only at the next start.
+    and other settings only at the next start.
     """
     current = assignment_proto(sandbox, with_spec=True).spec
     snapshot.spec.labels.clear()
     snapshot.spec.labels.update(current.labels)
     if sandbox.spec.egress is not None:
         snapshot.spec.network.CopyFrom(current.network)
+    snapshot.spec.on_idle = current.on_idle
+    for field in ("idle_timeout", "start_command"):
+        snapshot.spec.ClearField(field)
+        if current.HasField(field):
+            getattr(snapshot.spec, field).CopyFrom(getattr(current, field))
     if not snapshot.memory_format:  # a saved machine keeps the size with which it ran
         snapshot.spec.limits.CopyFrom(current.limits)
         snapshot.spec.limits.disk_bytes = max(current.limits.disk_bytes, snapshot.disk_bytes)

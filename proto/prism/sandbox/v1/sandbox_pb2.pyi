@@ -2538,10 +2538,18 @@ class UpdateSandboxRequest(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     ADD_ALLOW_FIELD_NUMBER: _builtins.int
     ADD_ALLOW_DNS_FIELD_NUMBER: _builtins.int
+    START_COMMAND_FIELD_NUMBER: _builtins.int
+    REMOVE_START_COMMAND_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
+    ON_IDLE_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     request_id: _builtins.str
     """Idempotency key, as in CreateSandboxRequest."""
+    remove_start_command: _builtins.bool
+    """End and remove the start command. `start_command` cannot be set in the same request."""
+    on_idle: Global___OnIdle.ValueType
+    """What happens after the idle timeout. The sandbox or this request must have one."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels to set. An empty value removes the label."""
@@ -2588,6 +2596,20 @@ class UpdateSandboxRequest(_message.Message):
     def add_allow_dns(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressName]:
         """DNS names that the sandbox may connect to, in addition to its rules. See `add_allow`."""
 
+    @_builtins.property
+    def start_command(self) -> Global___StartCommand:
+        """New start command, which replaces the earlier one together with its readiness check. A READY
+        sandbox ends the earlier command and starts the new one before the call returns. A PAUSED one
+        does so at its next exec or connection. An unchanged start command is not started again. Fails
+        with WRONG_STATE if the sandbox is SAVED. `on_demand` has no effect.
+        """
+
+    @_builtins.property
+    def idle_timeout(self) -> _duration_pb2.Duration:
+        """New idle timeout. If it differs from the earlier one, the idle time begins again. A duration of
+        0 removes the timeout. The sandbox keeps its `on_idle`, also for a later timeout.
+        """
+
     def __init__(
         self,
         *,
@@ -2599,10 +2621,14 @@ class UpdateSandboxRequest(_message.Message):
         network: Global___Network | None = ...,
         add_allow: _abc.Iterable[Global___EgressRule] | None = ...,
         add_allow_dns: _abc.Iterable[Global___EgressName] | None = ...,
+        start_command: Global___StartCommand | None = ...,
+        remove_start_command: _builtins.bool = ...,
+        idle_timeout: _duration_pb2.Duration | None = ...,
+        on_idle: Global___OnIdle.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "network", b"network", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_allow", b"add_allow", "add_allow_dns", b"add_allow_dns", "labels", b"labels", "limits", b"limits", "network", b"network", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_allow", b"add_allow", "add_allow_dns", b"add_allow_dns", "idle_timeout", b"idle_timeout", "labels", b"labels", "limits", b"limits", "network", b"network", "on_idle", b"on_idle", "remove_start_command", b"remove_start_command", "request_id", b"request_id", "sandbox", b"sandbox", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

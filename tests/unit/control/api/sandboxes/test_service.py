@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import (
     DeadlineError,
+    InvalidArgumentError,
     NodeUnreachableError,
     NotFoundError,
     OutcomeUnknownError,
@@ -225,7 +226,7 @@ async def test_a_ttl_is_removed_only_when_all_control_nodes_can_do_it(
     removal = pb.UpdateSandboxRequest(sandbox="s1", request_id="a", ttl={})
     with pytest.raises(WrongStateError, match="finish the upgrade"):
         await leader.sandboxes.UpdateSandbox(removal, CALL)
-    leader.run(c.RaiseVersion(c.REMOVES_TTL_VERSION))
+    leader.run(c.RaiseVersion(c.FULL_UPDATE_VERSION))
     await leader.sandboxes.UpdateSandbox(removal, CALL)
     assert leader.sandbox().expire_ms == 0
     # A late retry does not remove a newer TTL.
@@ -233,3 +234,37 @@ async def test_a_ttl_is_removed_only_when_all_control_nodes_can_do_it(
     await leader.sandboxes.UpdateSandbox(newer, CALL)
     await leader.sandboxes.UpdateSandbox(removal, CALL)
     assert leader.sandbox().expire_ms > 0
+
+
+async def test_updates_of_the_agents_settings_keep_each_other_and_all_other_fields(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def update(**changes: Any) -> bytes:
+        await leader.sandboxes.UpdateSandbox(pb.UpdateSandboxRequest(sandbox="s1", **changes), CALL)
+        return leader.sandbox().spec.for_agent
+
+    monkeypatch.setattr(context, "_VERSION_WAIT_S", 0)
+    leader = Leader()
+    spec = pb.SandboxSpec(env={"A": "x" * 300}, mark_port=7000, repeat_with_network=True)
+    leader.create_in_state(SandboxState.STOPPED, for_agent=spec.SerializeToString())
+    with pytest.raises(WrongStateError, match="finish the upgrade"):
+        await update(remove_start_command=True)
+    leader.run(c.RaiseVersion(c.FULL_UPDATE_VERSION))
+    await update(start_command={"args": ["old", "x"], "stateless": True})
+    await update(idle_timeout={"seconds": 60}, on_idle=pb.ON_IDLE_STOP)
+    spec.start_command.args.append("new")
+    spec.idle_timeout.seconds = 60
+    spec.on_idle = pb.ON_IDLE_STOP
+    assert await update(start_command={"args": ["new"]}) == spec.SerializeToString()
+    spec.ClearField("start_command")
+    spec.ClearField("idle_timeout")
+    assert await update(remove_start_command=True, idle_timeout={}) == spec.SerializeToString()
+    for wrong in (
+        {"start_command": {}},  # the image host has no command
+        {"start_command": {"args": ["a"]}, "remove_start_command": True},
+        {"idle_timeout": {"seconds": -1}},
+        {"on_idle": pb.ON_IDLE_STOP},
+        {"on_idle": 99, "idle_timeout": {"seconds": 1}},
+    ):
+        with pytest.raises(InvalidArgumentError):
+            await update(**wrong)
