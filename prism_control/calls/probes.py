@@ -30,6 +30,7 @@ async def usages(
     row: SandboxRow,
     *,
     with_history: bool = False,
+    with_ports: bool = True,
     settings: sandbox_pb2.SandboxSpec | None = None,
 ) -> Sequence[sandbox_pb2.SandboxUsage]:
     """Return the resource usage of a sandbox from its agent; empty if it does not run.
@@ -39,7 +40,7 @@ async def usages(
     if (node := api.machine().node(row.node_id)) is None:
         return ()
     request = sandbox_pb2.MeasureSandboxesRequest(
-        sandbox_ids=[row.id], with_history=with_history, with_ports=True
+        sandbox_ids=[row.id], with_history=with_history, with_ports=with_ports
     )
     metadata = () if settings is None else ((SETTINGS_KEY, settings_digest(settings)),)
     try:
