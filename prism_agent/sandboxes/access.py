@@ -472,7 +472,7 @@ class SandboxAccess:
         return [*await text_threads.run(project, redactor.programs, programs)]
 
     def network_in_force(
-        self, sandbox_id: str, settings: str | None = None
+        self, sandbox_id: str, settings: str | bytes | None = None
     ) -> sandbox_pb2.Network | None:
         """Return the network of a running sandbox; None while it may be changing.
 

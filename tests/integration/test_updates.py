@@ -32,6 +32,26 @@ async def answer(sandbox: AsyncSandbox) -> str:
     return (await sandbox.exec("cat < /dev/tcp/127.0.0.1/5173", bash=True)).stdout
 
 
+async def falls_asleep(prism: AsyncPrism, sandbox: AsyncSandbox) -> None:
+    events: Any = prism.watch(sandbox=sandbox.id)
+    async with aclosing(events):
+        async for event in events:
+            assert not event.sandbox.state.startswith("DELET")
+            if event.sandbox.state in ("STOPPED", "PAUSED"):
+                return
+
+
+@pytest.mark.parametrize("on_idle", ["stop", "pause"])
+async def test_a_workspace_wakes_with_its_server(prism: AsyncPrism, on_idle: str) -> None:
+    box = await prism.create(name="ada", on_node_loss="restore", idle_timeout="10m", on_idle="stop")
+    await box.update(start_command=server("one"), ready_check=5173, stateless=True)
+    assert await answer(box) == "one"
+    await box.update(idle_timeout=0.5, on_idle=on_idle)
+    await falls_asleep(prism, box)
+    await box.update(idle_timeout="10m")
+    assert await answer(await prism.connect("ada")) == "one"
+
+
 async def test_a_later_start_command_runs_now_and_at_each_start(prism: AsyncPrism) -> None:
     await prism.create(name="ada", history="1h")
     box = await prism.connect("ada")
@@ -114,14 +134,6 @@ async def test_earlier_programs_do_not_count_as_part_of_the_command(prism: Async
 
 
 async def test_an_idle_timeout_can_be_set_and_removed(prism: AsyncPrism) -> None:
-    async def falls_asleep(sandbox: AsyncSandbox) -> None:
-        events: Any = prism.watch(sandbox=sandbox.id)
-        async with aclosing(events):
-            async for event in events:
-                assert not event.sandbox.state.startswith("DELET")
-                if event.sandbox.state == "STOPPED":
-                    return
-
     box = await prism.create(ttl="1h")
     with pytest.raises(InvalidArgumentError, match="on_idle: give an idle timeout"):
         await box.update(on_idle="stop")
@@ -130,11 +142,11 @@ async def test_an_idle_timeout_can_be_set_and_removed(prism: AsyncPrism) -> None
     assert (await box.info()).expire_time is None
     await box.fork()
     await box.update(idle_timeout=0.5)
-    await falls_asleep(box)
+    await falls_asleep(prism, box)
     await box.update(idle_timeout="never")
     await box.start()
     # The same timeout passes twice in another sandbox.
-    await falls_asleep(await prism.create(idle_timeout=1, on_idle="stop"))
+    await falls_asleep(prism, await prism.create(idle_timeout=1, on_idle="stop"))
     assert (await box.info()).state == "READY"
 
 

@@ -120,7 +120,7 @@ def parse_new_agent_fields(
         changes["idle_timeout"] = duration(_lifetime_ms(timeout, "idle_timeout"))
     if request.on_idle:
         # `check_new_agent_fields` looks for the timeout.
-        given = sandbox_pb2.SandboxSpec(on_idle=request.on_idle, idle_timeout={"seconds": 1})
+        given = sandbox_pb2.SandboxSpec(on_idle=request.on_idle, idle_timeout=duration(1))
         changes["on_idle"] = _check_on_idle(given)
     fields = sandbox_pb2.SandboxSpec.DESCRIPTOR.fields_by_name
     return tuple(
