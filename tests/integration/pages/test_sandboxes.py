@@ -102,6 +102,7 @@ STEPS: Final = {
         "create b": Step(then="prismctl exec a touch /data/x; prismctl exec b test -f /data/x"),
         "stop app": Step(then="prismctl exec app sh -c 'test -f /app/main.py && ! touch /app/x'"),
     },
+    "workspaces": {"def workspace": Step(shows="Hello, Ada"), "watch": Step(shows="ada READY")},
 }
 
 
