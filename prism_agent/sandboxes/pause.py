@@ -54,7 +54,6 @@ class PauseHandler:
             failure = await _error_of(handle.running.guest.freeze())
             if failure is not None:
                 await self._connect(handle)
-                handle.execs.activity.touch()  # or its idle timeout would try again at once
                 state.perform(state.reconciler.pause_failed(record.sandbox_id, failure))
             else:
                 # The supervisor reads this message when it is thawed. It removes the lease: a
@@ -82,7 +81,6 @@ class PauseHandler:
                     return
                 await self._connect(handle)
             await handle.connections.listen_again()
-            handle.execs.activity.touch()
             state.perform(state.reconciler.resumed(record.sandbox_id))
 
     def _has_phase(self, handle: SandboxHandle, phase: Phase) -> bool:

@@ -192,5 +192,8 @@ class AgentState:
         if record.update(sandbox) or is_new:
             if is_new or record.phase is not old_phase:
                 record.phase_time_s = time.time()
+                if record.phase is Phase.READY and handle.execs_or_none is not None:
+                    # A slow start, a pause or a failed pause does not use up the idle timeout.
+                    handle.execs_or_none.activity.touch()
             self.batch.put(record)
         return handle

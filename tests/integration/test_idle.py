@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import random
+import time
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeAlias
 
@@ -95,6 +96,22 @@ async def test_calls_that_race_with_the_idle_timeout_run_once(
     assert sorted(lines) == [f"{number}{it}" for number in range(6) for it in "ab"]
     digests = (await box.exec("sha256sum /workspace/*.bin")).stdout.split()[::2]
     assert digests == [hashlib.sha256(data).hexdigest()] * 6
+
+
+@both
+def test_a_client_without_retries_loses_no_call(project: Project, on_idle: OnIdle) -> None:
+    timeout_s = 0.2
+    with (
+        project.blocking_client() as prism,
+        prism.create(idle_timeout=timeout_s, on_idle=on_idle) as box,
+    ):
+        box.files.write("/workspace/0", "")
+        for number in range(10):
+            time.sleep(timeout_s + 0.002 * number)  # aim at the time before the node's report
+            old = f"/workspace/{number}"
+            new = f"/workspace/{number + 1}"
+            project.call("MoveFile", sandbox=box.id, source_path=old, target_path=new)
+        assert [it.name for it in box.files.list("/workspace")] == ["10"]
 
 
 @both
