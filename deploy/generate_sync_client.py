@@ -207,17 +207,48 @@ def write_class(node: ast.ClassDef, async_classes: set[str]) -> str:
     return code
 
 
+def read_module(module: str) -> ast.Module:
+    """Return the syntax tree of a module, in which each class has the methods of its parts.
+
+    A part is a base class from a module MODULE_*.py, such as sandbox_commands.py. It has no sync
+    twin of its own.
+    """
+    tree = ast.parse((SOURCE / f"{module}.py").read_text())
+    parts: dict[str, ast.ClassDef] = {}
+    for path in sorted(SOURCE.glob(f"{module}_*.py")):
+        for each in ast.parse(path.read_text()).body:
+            if isinstance(each, ast.ClassDef):
+                parts[each.name] = each
+            elif isinstance(each, ast.Import | ast.ImportFrom):
+                tree.body.append(each)
+    for node in tree.body:
+        if isinstance(node, ast.ClassDef):
+            _merge_parts(node, parts)
+    return tree
+
+
+def _merge_parts(node: ast.ClassDef, parts: dict[str, ast.ClassDef]) -> None:
+    """Replace the parts among the bases of a class by their methods and their own bases."""
+    bases = {ast.unparse(each): each for each in node.bases}
+    while found := [name for name in bases if name in parts]:
+        for name in found:
+            del bases[name]
+            node.body += parts[name].body
+        bases |= {ast.unparse(each): each for name in found for each in parts[name].bases}
+    node.bases = [*bases.values()]
+
+
 def write_module(module: str, async_classes: set[str]) -> str:
     """Return the code of the sync twin of a module."""
-    tree = ast.parse((SOURCE / f"{module}.py").read_text())
+    tree = read_module(module)
     classes = [
         each for each in tree.body if isinstance(each, ast.ClassDef) and "Async" in each.name
     ]
     async_classes |= {each.name for each in classes}
     code = "\n\n\n".join(write_class(each, async_classes) for each in classes)
-    imports = [
+    imports = dict.fromkeys(
         ast.unparse(each) for each in tree.body if isinstance(each, ast.Import | ast.ImportFrom)
-    ]
+    )
     # Types and constants that the signatures use; ruff removes what is not used.
     constants = [
         target.id

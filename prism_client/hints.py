@@ -172,10 +172,12 @@ class HintsMixin(metaclass=_HintedType):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        for name, method in list(vars(cls).items()):
-            subject = f"{cls.__name__}.{name}"
-            if subject.removeprefix("Async") in HINTS and cls.__module__.startswith("prism_client"):
-                setattr(cls, name, _with_hints(subject, method))
+        if not cls.__module__.startswith("prism_client"):
+            return
+        for subject in HINTS:
+            owner, _, name = subject.partition(".")
+            if name and owner == cls.__name__.removeprefix("Async"):
+                setattr(cls, name, _with_hints(f"{cls.__name__}.{name}", getattr(cls, name)))
 
     if not TYPE_CHECKING:
 

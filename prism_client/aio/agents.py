@@ -6,9 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from itertools import pairwise
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
-from prism_client.aio.histories import AsyncStep
 from prism_client.aio.results import OutputTooLargeError, Result
 from prism_contract.errors import SandboxRestoredError
 
@@ -40,6 +39,18 @@ _SUBAGENT_FILE: Final = re.compile(r"(?P<session>.*)/subagents/agent-(?P<id>\w+)
 _STARTED_BY: Final = '"toolUseId":"([^"]+)"'
 #: In a result: its tool call.
 _ANSWERS: Final = '"tool_use_id":"([^"]+)"'
+
+
+class TimedStep(Protocol):
+    """The part of `AsyncStep` that tells when a turn has begun."""
+
+    @property
+    def kind(self) -> str:
+        """What the step is, such as "turn"."""
+
+    @property
+    def end_time(self) -> datetime:
+        """When the step has ended."""
 
 
 @dataclass(frozen=True)
@@ -182,7 +193,7 @@ async def run_resuming(
     agent: Agent,
     run: Callable[[str | None], Awaitable[_T]],
     run_helper: Callable[[Sequence[str]], Awaitable[Result]],
-    read_steps: Callable[[], Awaitable[Sequence[AsyncStep]]],
+    read_steps: Callable[[], Awaitable[Sequence[TimedStep]]],
 ) -> _T:
     """Run an agent, and continue its session after each loss that allows it.
 

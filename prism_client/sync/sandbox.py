@@ -44,26 +44,6 @@ class Sandbox(HintsMixin):
     def __repr__(self) -> str:
         return repr(self._async).replace("AsyncSandbox", "Sandbox")
 
-    @property
-    def id(self) -> str:
-        """Unique id, such as sb-0f3a5c."""
-        return self._async.id
-
-    @property
-    def name(self) -> str:
-        """Name, unique among the sandboxes that exist."""
-        return self._async.name
-
-    @property
-    def region(self) -> str:
-        """The sandbox's region, if you named one or the cluster chose a remote one; else empty."""
-        return self._async.region
-
-    @property
-    def has_history(self) -> bool:
-        """Whether Prism records the sandbox's steps. This can be the default of its project."""
-        return self._async.has_history
-
     @classmethod
     def create(cls, image: str = "host", **options: Unpack[SandboxOptions]) -> "Sandbox":
         """Create a sandbox, and wait until it accepts commands.
@@ -102,6 +82,157 @@ class Sandbox(HintsMixin):
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         run(self._async.__aexit__(_kind, error, _trace))
+
+    def info(self) -> SandboxInfo:
+        """Return the current state and the properties of the sandbox."""
+        return run(self._async.info())
+
+    def usage(self) -> Usage | None:
+        """Return the resource usage of the sandbox on its node so far, also between commands.
+
+        Returns:
+            None if the sandbox is neither running nor paused, or if its node has no cgroups.
+
+        Raises:
+            UnreachableError: The sandbox runs, but its node does not answer.
+        """
+        return run(self._async.usage())
+
+    def explain(self) -> str:
+        """Say what the sandbox waits for and when it may start, or why it is on its node."""
+        return run(self._async.explain())
+
+    def update(
+        self,
+        *,
+        ttl: float | str | None = None,
+        labels: Mapping[str, str] | None = None,
+        cpu: float | str | None = None,
+        memory: int | str | None = None,
+        disk: int | str | None = None,
+        processes: int | None = None,
+        reserved_cpu: float | str | None = None,
+        reserved_memory: int | str | None = None,
+        allow: Sequence[str] | None = None,
+        allow_dns: Sequence[str] | None = None,
+        idle_timeout: float | str | None = None,
+        on_idle: str | None = None,
+        start_command: bool | str | Sequence[str] | None = None,
+        ready_check: int | str | None = None,
+        ready_timeout: float | str | None = None,
+        stateless: bool | None = None,
+    ) -> None:
+        """Change the settings of the sandbox. Settings that you omit stay unchanged.
+
+        Args:
+            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
+                removes the time to live.
+            labels: Labels to set. An empty value removes the label.
+            cpu: Limit of CPU time, in cores.
+            memory: Limit of memory, in bytes or such as "512Mi".
+            disk: Size of the disk. It grows at the next start.
+            processes: Limit of processes and threads.
+            reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in
+                cores.
+            reserved_memory: Memory that the node reserves for the sandbox.
+            allow: Addresses that the sandbox may connect to, as in `create`. `allow` and
+                `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
+                rules are in effect when the call returns. To add a rule, call the method `allow`.
+            allow_dns: Names that the sandbox may connect to.
+            idle_timeout: As in `create`. The idle time begins again. "never" removes the timeout,
+                and keeps `on_idle` for a later one.
+            on_idle: As in `create`.
+            start_command: As in `create`. It replaces the earlier one with its check, and starts
+                now if the sandbox runs and the command is another one. False ends and removes it.
+            ready_check: With `start_command`: as in `create`. Later commands wait for it.
+            ready_timeout: With `start_command`: as in `create`.
+            stateless: With `start_command`: as in `create`.
+
+        Raises:
+            NoCapacityError: The node lacks the resources. Nothing has changed.
+            WrongStateError: The sandbox has no network and cannot get one; see `allow`. Or it is
+                paused to disk, and so keeps its start command.
+        """
+        run(
+            self._async.update(
+                ttl=ttl,
+                labels=labels,
+                cpu=cpu,
+                memory=memory,
+                disk=disk,
+                processes=processes,
+                reserved_cpu=reserved_cpu,
+                reserved_memory=reserved_memory,
+                allow=allow,
+                allow_dns=allow_dns,
+                idle_timeout=idle_timeout,
+                on_idle=on_idle,
+                start_command=start_command,
+                ready_check=ready_check,
+                ready_timeout=ready_timeout,
+                stateless=stateless,
+            )
+        )
+
+    def pause(self, *, to_disk: bool = False) -> None:
+        """Freeze all processes. They keep their memory, and use no CPU time.
+
+        Args:
+            to_disk: Checkpoint the processes to disk, so that the sandbox uses no memory and no
+                capacity of a node. Its state is then SAVED, and it wakes at the next command or
+                file call, on any node. It needs the runtime "vm"; see
+                `SandboxInfo.can_save_memory`.
+        """
+        run(self._async.pause(to_disk=to_disk))
+
+    def resume(self) -> None:
+        """Continue the processes of a paused sandbox, also of one that is paused to disk."""
+        run(self._async.resume())
+
+    def stop(self) -> None:
+        """End all processes. The files stay; `start` starts the sandbox again."""
+        run(self._async.stop())
+
+    def start(self) -> None:
+        """Make the sandbox run, and wait until it accepts commands.
+
+        A stopped sandbox starts again with its files, and a paused one is resumed.
+
+        Raises:
+            WrongStateError: The sandbox is FAILED, LOST or being deleted.
+        """
+        run(self._async.start())
+
+    def restart(self) -> None:
+        """Stop the sandbox if it runs, and start it again."""
+        run(self._async.restart())
+
+    def fork(
+        self, count: int = 1, *, with_memory: bool | None = None, **options: Unpack[SandboxOptions]
+    ) -> "list[Sandbox]":
+        """Create copies of this sandbox. All accept commands and other calls.
+
+        They have the limits, environment, labels and network access of this one, unless options say
+        otherwise.
+
+        As after `create`, the copies may still be starting when this call returns.
+
+        Args:
+            count: The number of copies, from 1 to 1,000.
+            with_memory: Let the running processes continue in each copy, as for `snapshot`.
+            options: As for `create`. With several copies, a `name` gets a numbered suffix: try-1,
+                try-2.
+
+        Raises:
+            PrismError: One of them cannot be created. No new sandbox remains.
+        """
+        return wrap_each(
+            Sandbox, lambda: run(self._async.fork(count, with_memory=with_memory, **options))
+        )
+
+    def delete(self) -> None:
+        """Delete the sandbox with its files. Does nothing if it does not exist any more."""
+        run(self._async.delete())
 
     def exec(
         self,
@@ -322,97 +453,6 @@ class Sandbox(HintsMixin):
         """
         return run(self._async.url(port, ttl=ttl, public=public))
 
-    def info(self) -> SandboxInfo:
-        """Return the current state and the properties of the sandbox."""
-        return run(self._async.info())
-
-    def usage(self) -> Usage | None:
-        """Return the resource usage of the sandbox on its node so far, also between commands.
-
-        Returns:
-            None if the sandbox is neither running nor paused, or if its node has no cgroups.
-
-        Raises:
-            UnreachableError: The sandbox runs, but its node does not answer.
-        """
-        return run(self._async.usage())
-
-    def explain(self) -> str:
-        """Say what the sandbox waits for and when it may start, or why it is on its node."""
-        return run(self._async.explain())
-
-    def update(
-        self,
-        *,
-        ttl: float | str | None = None,
-        labels: Mapping[str, str] | None = None,
-        cpu: float | str | None = None,
-        memory: int | str | None = None,
-        disk: int | str | None = None,
-        processes: int | None = None,
-        reserved_cpu: float | str | None = None,
-        reserved_memory: int | str | None = None,
-        allow: Sequence[str] | None = None,
-        allow_dns: Sequence[str] | None = None,
-        idle_timeout: float | str | None = None,
-        on_idle: str | None = None,
-        start_command: bool | str | Sequence[str] | None = None,
-        ready_check: int | str | None = None,
-        ready_timeout: float | str | None = None,
-        stateless: bool | None = None,
-    ) -> None:
-        """Change the settings of the sandbox. Settings that you omit stay unchanged.
-
-        Args:
-            ttl: Time from now until the sandbox is deleted, in seconds or such as "10m". "never"
-                removes the time to live.
-            labels: Labels to set. An empty value removes the label.
-            cpu: Limit of CPU time, in cores.
-            memory: Limit of memory, in bytes or such as "512Mi".
-            disk: Size of the disk. It grows at the next start.
-            processes: Limit of processes and threads.
-            reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in
-                cores.
-            reserved_memory: Memory that the node reserves for the sandbox.
-            allow: Addresses that the sandbox may connect to, as in `create`. `allow` and
-                `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
-                rules are in effect when the call returns. To add a rule, call the method `allow`.
-            allow_dns: Names that the sandbox may connect to.
-            idle_timeout: As in `create`. The idle time begins again. "never" removes the timeout,
-                and keeps `on_idle` for a later one.
-            on_idle: As in `create`.
-            start_command: As in `create`. It replaces the earlier one with its check, and starts
-                now if the sandbox runs and the command is another one. False ends and removes it.
-            ready_check: With `start_command`: as in `create`. Later commands wait for it.
-            ready_timeout: With `start_command`: as in `create`.
-            stateless: With `start_command`: as in `create`.
-
-        Raises:
-            NoCapacityError: The node lacks the resources. Nothing has changed.
-            WrongStateError: The sandbox has no network and cannot get one; see `allow`. Or it is
-                paused to disk, and so keeps its start command.
-        """
-        run(
-            self._async.update(
-                ttl=ttl,
-                labels=labels,
-                cpu=cpu,
-                memory=memory,
-                disk=disk,
-                processes=processes,
-                reserved_cpu=reserved_cpu,
-                reserved_memory=reserved_memory,
-                allow=allow,
-                allow_dns=allow_dns,
-                idle_timeout=idle_timeout,
-                on_idle=on_idle,
-                start_command=start_command,
-                ready_check=ready_check,
-                ready_timeout=ready_timeout,
-                stateless=stateless,
-            )
-        )
-
     def allow(self, *rules: str) -> None:
         """Let the sandbox connect to more names or addresses, also if it has no network yet.
 
@@ -428,39 +468,6 @@ class Sandbox(HintsMixin):
                 its runtime needs a restart to add a network.
         """
         run(self._async.allow(*rules))
-
-    def pause(self, *, to_disk: bool = False) -> None:
-        """Freeze all processes. They keep their memory, and use no CPU time.
-
-        Args:
-            to_disk: Checkpoint the processes to disk, so that the sandbox uses no memory and no
-                capacity of a node. Its state is then SAVED, and it wakes at the next command or
-                file call, on any node. It needs the runtime "vm"; see
-                `SandboxInfo.can_save_memory`.
-        """
-        run(self._async.pause(to_disk=to_disk))
-
-    def resume(self) -> None:
-        """Continue the processes of a paused sandbox, also of one that is paused to disk."""
-        run(self._async.resume())
-
-    def stop(self) -> None:
-        """End all processes. The files stay; `start` starts the sandbox again."""
-        run(self._async.stop())
-
-    def start(self) -> None:
-        """Make the sandbox run, and wait until it accepts commands.
-
-        A stopped sandbox starts again with its files, and a paused one is resumed.
-
-        Raises:
-            WrongStateError: The sandbox is FAILED, LOST or being deleted.
-        """
-        run(self._async.start())
-
-    def restart(self) -> None:
-        """Stop the sandbox if it runs, and start it again."""
-        run(self._async.restart())
 
     def commit(self, image: str, *, changes: Sequence[str] = ()) -> str:
         """Make an image of the files of the sandbox, for new sandboxes, Docker and Podman.
@@ -582,29 +589,22 @@ class Sandbox(HintsMixin):
         """
         return run(self._async.restore(snapshot))
 
-    def fork(
-        self, count: int = 1, *, with_memory: bool | None = None, **options: Unpack[SandboxOptions]
-    ) -> "list[Sandbox]":
-        """Create copies of this sandbox. All accept commands and other calls.
+    @property
+    def id(self) -> str:
+        """Unique id, such as sb-0f3a5c."""
+        return self._async.id
 
-        They have the limits, environment, labels and network access of this one, unless options say
-        otherwise.
+    @property
+    def name(self) -> str:
+        """Name, unique among the sandboxes that exist."""
+        return self._async.name
 
-        As after `create`, the copies may still be starting when this call returns.
+    @property
+    def region(self) -> str:
+        """The sandbox's region, if you named one or the cluster chose a remote one; else empty."""
+        return self._async.region
 
-        Args:
-            count: The number of copies, from 1 to 1,000.
-            with_memory: Let the running processes continue in each copy, as for `snapshot`.
-            options: As for `create`. With several copies, a `name` gets a numbered suffix: try-1,
-                try-2.
-
-        Raises:
-            PrismError: One of them cannot be created. No new sandbox remains.
-        """
-        return wrap_each(
-            Sandbox, lambda: run(self._async.fork(count, with_memory=with_memory, **options))
-        )
-
-    def delete(self) -> None:
-        """Delete the sandbox with its files. Does nothing if it does not exist any more."""
-        run(self._async.delete())
+    @property
+    def has_history(self) -> bool:
+        """Whether Prism records the sandbox's steps. This can be the default of its project."""
+        return self._async.has_history

@@ -11,7 +11,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.cleanup import cancel_and_wait, complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.lifecycle import CLEANUP_TIMEOUT_S
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.timeouts import copy_timeout_s
+from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.compat import wait_for
 from prism_client.errors import UnreachableError
@@ -209,6 +211,18 @@ def create_sandboxes(
 
     chunk_items = BATCH_ITEMS_MAX if is_gang else _CHUNK_ITEMS
     return Batch(connection.timeout_s, requests, send, chunk_items)
+
+
+async def create_forks(
+    sandbox: SandboxRef, count: int, options: SandboxOptions, *, memory: bool | None
+) -> list[pb.Sandbox]:
+    """Fork a sandbox, and wait until all forks accept commands. If one fails, delete all."""
+    request = make_request("host", options)
+    if options.get("snapshot"):
+        raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
+    batch = fork_sandbox(sandbox.connection, sandbox.id, request, count, memory=memory)
+    with sandbox.checking_recoveries(), sandbox.reporting_if_raised():
+        return await start_all(sandbox.connection, batch, start_timeout_s(options))
 
 
 def fork_sandbox(

@@ -1,4 +1,4 @@
-"""Creates, finds and deletes one sandbox. A sandbox that fails to start is deleted."""
+"""Creates, finds, changes and deletes one sandbox. A sandbox that fails to start is deleted."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -124,6 +124,22 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
     if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
         raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
     return connection, sandbox
+
+
+async def update_options(sandbox: SandboxRef, changes: pb.UpdateSandboxRequest) -> None:
+    """Change the settings of a sandbox. An error names the SDK's option, not the API's field."""
+    try:
+        await sandboxes.update(sandbox, changes)
+    except PrismError as error:
+        error.message = name_option(error.message)
+        raise
+
+
+async def restart_sandbox(sandbox: SandboxRef) -> None:
+    """Stop a sandbox unless it is stopped, start it, and wait until it accepts commands."""
+    if (await sandboxes.get(sandbox)).state != pb.SANDBOX_STATE_STOPPED:
+        await (await sandboxes.stop(sandbox)).wait()
+    await (await sandboxes.start(sandbox)).wait(report_refusals())
 
 
 async def delete_sandbox(
