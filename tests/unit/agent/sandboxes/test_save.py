@@ -160,5 +160,5 @@ async def test_a_save_that_waits_for_its_disk_gets_more_time_when_another_one_be
             state.update_record.return_value = handle
             handler.save(Mock())
         await asyncio.sleep(0)  # both begin to wait
-        await asyncio.sleep(2 * save.SAVE_S)
+        await asyncio.sleep(2 * save.SAVE_S)  # the time limit of the small one passes
     state.reconciler.save_failed.assert_not_called()
