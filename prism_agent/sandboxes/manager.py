@@ -164,7 +164,6 @@ class SandboxManager:
         )
         self._pull_handler = PullHandler(state, dependencies)
         self._restore_handler = RestoreHandler(state, dependencies.images, self.histories)
-        self._pause_handler = PauseHandler(state, self._leases, self.histories)
         self._save_handler = SaveHandler(state, self._monitor, self.histories)
         self._departure_handler = DepartureHandler(state)
         #: The sandboxes as the node's API uses them.
@@ -173,6 +172,9 @@ class SandboxManager:
         )
         self._resize_handler = ResizeHandler(
             state, self.histories, self.access.replace_start_command
+        )
+        self._pause_handler = PauseHandler(
+            state, self._leases, self.histories, self._resize_handler.continue_update
         )
         self._stop_handler = StopHandler(state, self._pause_handler, self._reporter, self.histories)
         self._guards = (
@@ -246,6 +248,7 @@ class SandboxManager:
         sandbox.update(record)
         self._monitor.watch(handle)
         self.perform(self.reconciler.adopt(sandbox, alive))
+        self._resize_handler.continue_update(handle)
         self._state.expiry.update(handle)
         self.failed_reads.update(handle)
         self._reporter.report(sandbox.sandbox_id)

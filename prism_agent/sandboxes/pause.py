@@ -17,9 +17,16 @@ from prism_daemon_base.capabilities import Capability
 
 
 class PauseHandler:
-    """Performs `Pause` and `Resume` actions."""
+    """Performs `Pause` and `Resume` actions. It calls `on_ready` when a sandbox runs again."""
 
-    def __init__(self, state: AgentState, leases: Leases, histories: Histories) -> None:
+    def __init__(
+        self,
+        state: AgentState,
+        leases: Leases,
+        histories: Histories,
+        on_ready: Callable[[SandboxHandle], None],
+    ) -> None:
+        self._on_ready = on_ready
         self._histories = histories
         self._state = state
         self._leases = leases
@@ -56,6 +63,7 @@ class PauseHandler:
                 await self._connect(handle)
                 handle.execs.activity.touch()  # or its idle timeout would try again at once
                 state.perform(state.reconciler.pause_failed(record.sandbox_id, failure))
+                self._on_ready(handle)
             else:
                 # The supervisor reads this message when it is thawed. It removes the lease: a
                 # frozen sandbox runs nothing, however long it is paused.
@@ -84,6 +92,7 @@ class PauseHandler:
             await handle.connections.listen_again()
             handle.execs.activity.touch()
             state.perform(state.reconciler.resumed(record.sandbox_id))
+            self._on_ready(handle)
 
     def _has_phase(self, handle: SandboxHandle, phase: Phase) -> bool:
         """Return whether the sandbox is still in a phase: it may have ended during a wait."""

@@ -47,8 +47,14 @@ class ResizeHandler:
             state.expiry.update(handle)
         state.batch.run_after_write(self._resize(handle, handle.record.wanted.spec))
 
+    def continue_update(self, handle: SandboxHandle) -> None:
+        """Replace a start command that a pause or the end of the agent has left in place."""
+        record = handle.record
+        if record.must_replace_main and not handle.is_resizing:  # otherwise `_resize` does it
+            self._state.batch.run_after_write(self._start_new_command(handle, record.wanted.spec))
+
     async def _start_new_command(self, handle: SandboxHandle, spec: bytes) -> None:
-        """Replace the start command of a READY sandbox. In any other, the next call does that."""
+        """Replace the start command of a READY sandbox. For any other, see `continue_update`."""
         record = handle.record
         while record.must_replace_main and self._is_wanted(handle, spec):
             if self._state.reconciler.sandboxes[record.sandbox_id].phase is not Phase.READY:

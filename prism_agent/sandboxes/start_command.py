@@ -118,15 +118,29 @@ async def end(handle: SandboxHandle) -> None:
     execs = handle.execs
     running = handle.running
     main = _find_main(handle)
-    if running is None or main is None or not main.running:
+    # The process id of a command from an earlier start means nothing now.
+    if not running or not main or not (main.running or main.pid in handle.record.start_sessions):
         return
-    session = main.pid
+
+    async def find_left() -> list[int]:
+        """Return the processes that the command has left, after it has ended itself."""
+        pids = await find_session(execs, main.pid) if handle.running is running else []
+        # If a process has its id again, the session is that of another command.
+        return [] if main.pid in pids or handle.running is not running else pids
+
+    async def send(number: int) -> None:
+        if main.running:
+            execs.signal(main, number)
+        elif pids := await find_left():
+            # The supervisor sends signals only to an exec whose first process runs.
+            argv = ["/bin/sh", "-c", f'kill -{number:d} "$@"', "sh", *map(str, pids)]
+            await execs.start(sandbox_pb2.ExecStart(argv=argv, user="0", detach=True, helper=True))
 
     async def has_ended(timeout_s: float) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await main.wait()
-                while handle.running is running and await find_session(execs, session):  # noqa: ASYNC110
+                while await find_left():  # noqa: ASYNC110
                     await asyncio.sleep(_END_POLL_S)
                 return True
         return False
@@ -134,15 +148,10 @@ async def end(handle: SandboxHandle) -> None:
     has_own_grace = handle.spec.HasField("stop_grace_period")
     own_grace_s = handle.spec.stop_grace_period.ToMilliseconds() / 1000
     # A shell or npm does not pass the signal on to the server, so all processes get it.
-    execs.signal(main, stop_signal(running.config))
+    await send(stop_signal(running.config))
     if await has_ended(own_grace_s if has_own_grace else GRACE_S_DEFAULT):
         return
-    if main.running:
-        execs.signal(main, signal.SIGKILL)
-    elif (pids := await find_session(execs, session)) and handle.running is running:
-        # The supervisor sends signals only to an exec whose first process runs.
-        argv = ["/bin/sh", "-c", 'kill -KILL "$@"', "sh", *map(str, pids)]
-        await execs.start(sandbox_pb2.ExecStart(argv=argv, user="0", detach=True, helper=True))
+    await send(signal.SIGKILL)
     await has_ended(limits.SUPERVISOR_TIMEOUT_S)
 
 

@@ -12,8 +12,10 @@ from tests import needs
 from tests.integration.recoveries import has_recovered
 from tests.integration.test_servers import LEAVE, fails_once
 from tests.rigs.cluster import Cluster
+from tests.rigs.faults import restart_agent
 from tests.rigs.preludes import short_lease
 from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result
 
 pytestmark = needs.sandboxes
 
@@ -83,6 +85,8 @@ async def test_a_paused_or_stopped_sandbox_gets_the_command_when_it_runs(prism: 
     await box.pause()
     await box.update(start_command=server("two"), ready_check=5173)
     await box.resume()
+    # A repeated update waits for the new command, which no exec has asked for.
+    await box.update(start_command=server("two"), ready_check=5173)
     assert await answer(box) == "two"
     await box.stop()
     await box.update(start_command=server("three"), ready_check=5173)
@@ -99,6 +103,42 @@ async def test_a_server_that_ignores_the_signal_is_killed(prism: AsyncPrism) -> 
     assert await answer(box) == "shell"
     await box.update(start_command=server("new"), ready_check=5173)
     assert await answer(box) == "new"
+
+
+async def test_a_server_ends_although_its_command_has_returned(prism: AsyncPrism) -> None:
+    box = await prism.create(start_command=server("one").removesuffix(" wait"), ready_check=5173)
+    assert await answer(box) == "one"
+    await box.update(start_command=server("two"), ready_check=5173)
+    assert await answer(box) == "two"
+
+
+async def test_a_restarted_agent_finishes_the_replacement(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
+        # It ends only when the test allows it.
+        old = "trap 'touch asked' TERM; touch up; until [ -e go ]; do sleep 0.05; done"
+        box = await cluster.prism.create(
+            start_command=old, ready_check="ls up", stop_grace_period="5m"
+        )
+        await box.exec("true", check=True)
+        async with asyncio.TaskGroup() as group:
+            update = group.create_task(box.update(start_command=server("new"), ready_check=5173))
+            await until_result(lambda: box.files.exists("asked"), bool)
+            update.cancel()
+        await restart_agent(cluster.agents["one"])
+        await box.files.write("go", "")
+        await until_result(lambda: box.files.exists("starts"), bool)
+        assert await answer(box) == "new"
+
+
+async def test_a_start_command_is_replaced_in_gvisor(tmp_path: Path) -> None:
+    flags = [f"--runtime={needs.runtime('gvisor')}"]
+    async with Cluster(tmp_path, agents=["one"], agent_flags=flags) as cluster:
+        box = await cluster.prism.create(runtime="gvisor", stop_grace_period=0.5)
+        deaf = server("deaf", "signal.signal(signal.SIGTERM, signal.SIG_IGN); ")
+        await box.update(start_command=deaf, ready_check=5173)
+        assert await answer(box) == "deaf"
+        await box.update(start_command=server("new"), ready_check=5173)
+        assert await answer(box) == "new"
 
 
 async def test_a_broken_command_fails_one_call_and_no_start(prism: AsyncPrism) -> None:
