@@ -1,7 +1,6 @@
-"""Compares specs, and derives the spec of a copy, such as a fork, from that of the original."""
+"""Derives specs from that of a sandbox: the spec of a copy, such as a fork, and its settings."""
 
 import copy
-import hashlib
 import posixpath
 from collections.abc import Sequence
 from typing import Any, Final
@@ -19,19 +18,15 @@ PUBLIC_PORT_LABEL: Final = "public.prism/"
 SLEEPS: Final = (pb.ON_IDLE_STOP, pb.ON_IDLE_PAUSE)
 #: Entries of `SandboxSpec.reset`. More are refused.
 _RESETS_MAX: Final = 512
-#: Metadata of a control node's MeasureSandboxes call: a `settings_digest`. The agent then leaves
-#: out the `network` of the usage until these settings are in force too.
-SETTINGS_KEY: Final = "prism-settings"
 
 
-def settings_digest(spec: pb.SandboxSpec) -> str:
-    """Return a digest of the start command and the idle settings, which an update can change."""
-    settings = pb.SandboxSpec(
+def settings_of(spec: pb.SandboxSpec) -> pb.SandboxSpec:
+    """Return the `SandboxUsage.settings` of a sandbox with this spec."""
+    return pb.SandboxSpec(
         start_command=spec.start_command if spec.HasField("start_command") else None,
-        idle_timeout=spec.idle_timeout,
+        idle_timeout=spec.idle_timeout if spec.HasField("idle_timeout") else None,
         on_idle=spec.on_idle,
     )
-    return hashlib.sha256(settings.SerializeToString(deterministic=True)).hexdigest()
 
 
 def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec:

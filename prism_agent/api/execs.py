@@ -32,7 +32,6 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
-from prism_contract.specs import SETTINGS_KEY
 from prism_daemon_base.grpc_server.call import ServerCall
 
 #: Maximum rows and columns of a terminal: the kernel stores each in 16 bits.
@@ -359,10 +358,10 @@ class AgentService(PortService):
         if request.with_ports and usages:
             usages[0].ports.extend(await self._sandboxes.find_ports(usages[0].sandbox_id))
             usages[0].agent_start_time.FromNanoseconds(_START_TIME_NS)
-            settings = dict(context.invocation_metadata() or ()).get(SETTINGS_KEY)
-            network = self._sandboxes.network_in_force(usages[0].sandbox_id, settings)
-            if network is not None:
+            if (network := self._sandboxes.network_in_force(ids[0])) is not None:
                 usages[0].network.CopyFrom(network)
+            if (settings := self._sandboxes.settings_in_force(ids[0])) is not None:
+                usages[0].settings.CopyFrom(settings)
         return sandbox_pb2.MeasureSandboxesResponse(usages=usages)
 
     async def StreamLogs(

@@ -55,7 +55,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
-from prism_contract.specs import SLEEPS, settings_digest
+from prism_contract.specs import SLEEPS, settings_of
 from prism_daemon_base import caller, loop_turns
 from prism_daemon_base.capabilities import Capability, explain_unsupported
 from prism_daemon_base.limit_use import LimitUse
@@ -511,20 +511,18 @@ class SandboxAccess:
         redactor = Redactor(project, is_complete=not handle.spec.secrets)
         return [*await text_threads.run(project, redactor.programs, programs)]
 
-    def network_in_force(
-        self, sandbox_id: str, settings: str | bytes | None = None
-    ) -> sandbox_pb2.Network | None:
-        """Return the network of a running sandbox; None while it may be changing.
+    def network_in_force(self, sandbox_id: str) -> sandbox_pb2.Network | None:
+        """Return the network of a running sandbox; None while it may be changing."""
+        handle = self._state.handles.get(sandbox_id)
+        return None if handle is None or handle.is_resizing else handle.spec.network
 
-        The result is also None until the settings with this `settings_digest` are in force.
-        """
+    def settings_in_force(self, sandbox_id: str) -> sandbox_pb2.SandboxSpec | None:
+        """Return the `SandboxUsage.settings` of a sandbox; None while they may be changing."""
         handle = self._state.handles.get(sandbox_id)
         if handle is None or handle.is_resizing:
             return None
         is_replacing = handle.record.must_replace_main and handle.record.phase is Phase.READY
-        if settings and (is_replacing or settings != settings_digest(handle.spec)):
-            return None
-        return handle.spec.network
+        return None if is_replacing else settings_of(handle.spec)
 
     def layers_with_owners(self) -> list[tuple[str, tuple[str, ...]]]:
         """Return the owner and the layers of each sandbox that has started from a snapshot."""

@@ -128,12 +128,15 @@ class SandboxEvent:
         revision: Pass it to `watch` to continue after this event. It is 0 for all initial events
             but the last, so that an interrupted list begins again.
         is_initial: Whether the sandbox has not changed, but existed when the watch began.
+        matches: Whether the sandbox has the watched labels. It is False for the change that removes
+            one of them. No event of this sandbox follows, unless it gets the labels again.
     """
 
     sandbox: SandboxInfo
     project: str
     revision: int
     is_initial: bool
+    matches: bool
 
 
 @dataclass(frozen=True)

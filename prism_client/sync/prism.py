@@ -361,7 +361,8 @@ class Prism(HintsMixin):
                 print(event.sandbox.name, event.sandbox.state)
 
         Args:
-            labels: Yield only sandboxes that have all these labels after the change.
+            labels: Yield only sandboxes that have all these labels. The change that removes one of
+                them is yielded too, with `matches` False.
             sandbox: Yield only the sandbox with this id or exact name.
             all_projects: Yield the sandboxes of all projects. Only operators may do this.
             revision: The `revision` of an event: yield only the changes after that event.

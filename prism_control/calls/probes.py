@@ -10,7 +10,6 @@ from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.errors import DeadlineError, NodeUnreachableError, PrismError
-from prism_contract.specs import SETTINGS_KEY, settings_digest
 from prism_control.calls.agent_calls import call_agent, call_options
 from prism_control.calls.context import ApiContext
 from prism_control.state.model import SandboxRow
@@ -26,25 +25,16 @@ _next_probe_s: Final[WeakKeyDictionary[grpc.aio.Channel, float]] = WeakKeyDictio
 
 
 async def usages(
-    api: ApiContext,
-    row: SandboxRow,
-    *,
-    with_history: bool = False,
-    with_ports: bool = True,
-    settings: sandbox_pb2.SandboxSpec | None = None,
+    api: ApiContext, row: SandboxRow, *, with_history: bool = False, with_ports: bool = True
 ) -> Sequence[sandbox_pb2.SandboxUsage]:
-    """Return the resource usage of a sandbox from its agent; empty if it does not run.
-
-    With `settings`, the usage has a `network` only if the agent applies them; see `SETTINGS_KEY`.
-    """
+    """Return the resource usage of a sandbox from its agent; empty if it does not run."""
     if (node := api.machine().node(row.node_id)) is None:
         return ()
     request = sandbox_pb2.MeasureSandboxesRequest(
         sandbox_ids=[row.id], with_history=with_history, with_ports=with_ports
     )
-    metadata = () if settings is None else ((SETTINGS_KEY, settings_digest(settings)),)
     try:
-        return await _measure(api, node, request, metadata)
+        return await _measure(api, node, request)
     except PrismError:
         return ()
 
@@ -68,12 +58,8 @@ async def agent_answers(api: ApiContext, node: NodeRow, sandbox_id: str) -> bool
 
 
 async def _measure(
-    api: ApiContext,
-    node: NodeRow,
-    request: sandbox_pb2.MeasureSandboxesRequest,
-    metadata: Sequence[tuple[str, str]] = (),
+    api: ApiContext, node: NodeRow, request: sandbox_pb2.MeasureSandboxesRequest
 ) -> Sequence[sandbox_pb2.SandboxUsage]:
     agent = agent_pb2_grpc.AgentServiceStub(api.channel_to(node))
-    options = call_options(TIMEOUT_S)
-    options["metadata"] = (*options["metadata"], *metadata)
-    return (await call_agent(agent.MeasureSandboxes(request, **options), node.name)).usages
+    call = agent.MeasureSandboxes(request, **call_options(TIMEOUT_S))
+    return (await call_agent(call, node.name)).usages

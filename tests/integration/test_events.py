@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from prism_client import Prism, PrismError
+from tests import needs
 from tests.rigs.cluster import Cluster, fake_agent
+from tests.rigs.shared import Project
 
 IDE = {"app": "ide"}
 
@@ -42,3 +44,18 @@ def test_a_watch_outlives_its_control_node(tmp_path: Path, is_leader: bool) -> N
             with pytest.raises(PrismError) as raised:
                 next(watcher.watch(revision=10**9))
             assert raised.value.reason == "COMPACTED"
+
+
+@needs.sandboxes
+def test_a_watch_yields_the_removal_of_its_label(project: Project) -> None:
+    with project.blocking_client() as prism:
+        box = prism.create(labels=IDE)
+        events = prism.watch(labels=IDE)
+        assert next(events).matches
+        for labels in ({"app": ""}, {"unseen": "yes"}, IDE):
+            box.update(labels=labels)
+        left = next(it for it in events if not it.matches)
+        assert not left.sandbox.labels
+        back = next(events)
+        assert back.matches
+        assert back.sandbox.labels == IDE | {"unseen": "yes"}

@@ -103,6 +103,29 @@ async def test_a_command_and_a_fork_wake_an_idle_sandbox_whose_node_is_gone(tmp_
         assert await fork.files.read("a") == "1\n2\n"
 
 
+async def test_an_update_without_a_node_is_in_force_after_the_start(tmp_path: Path) -> None:
+    async with HistoryLab(tmp_path, None, 60, nodes=3) as lab:
+        sandbox, node = await lab.episode(1)
+        await sandbox.update(start_command="echo old > who; sleep 900", ready_check="ls who")
+        await sandbox.exec("rm who", check=True)
+        await sandbox.stop()
+        await replicated(lab.prism, sandbox)
+        await remove_node(lab, node)
+        assert not lab.row(sandbox).node_id
+        await sandbox.update(
+            start_command="echo new > who; touch up; sleep 900",
+            ready_check="ls up",
+            idle_timeout="1h",
+            on_idle="stop",
+            memory="300Mi",
+        )
+        await sandbox.start()
+        assert (await sandbox.exec("cat who a")).stdout == "new\n1\n"
+        usage = lab.control.call("GetSandbox", sandbox=sandbox.id, with_usage=True).usage
+        assert usage.settings.on_idle == sandbox_pb2.ON_IDLE_STOP
+        assert usage.limits.memory_bytes == 300 * 2**20
+
+
 async def test_its_files_get_a_new_replica_and_outlive_both_first_nodes(
     tmp_path: Path, slack: int
 ) -> None:

@@ -27,6 +27,12 @@ async def follow(
 
     Fails like `watch`. The arguments are the fields of a WatchSandboxesRequest.
     """
+
+    def event(record: pb.Sandbox, revision: int, *, is_initial: bool) -> SandboxEvent:
+        matches = all(record.spec.labels.get(key) == it for key, it in (labels or {}).items())
+        info = SandboxInfo.from_proto(record)
+        return SandboxEvent(info, record.project, revision, is_initial, matches)
+
     listed: dict[str, int] = {}
     if not revision:
         wanted = pb.ListSandboxesRequest(
@@ -37,16 +43,20 @@ async def follow(
         for record in records:
             listed[record.id] = record.revision
             # A program that resumes in the middle of the list needs the list again.
-            yield _event(record, revision if record is records[-1] else 0, is_initial=True)
+            yield event(record, revision if record is records[-1] else 0, is_initial=True)
     request = pb.WatchSandboxesRequest(
-        revision=revision, label_selector=labels, sandbox=sandbox, all_projects=all_projects
+        revision=revision,
+        label_selector=labels,
+        sandbox=sandbox,
+        all_projects=all_projects,
+        with_unmatched=True,
     )
     async with aclosing(watch(connection, request, needs_leader=True)) as changes:
         async for record in changes:
             # A later page of the list can be newer than the revision of the first page.
             if record.revision > listed.get(record.id, 0):
                 listed.pop(record.id, None)
-                yield _event(record, record.revision, is_initial=False)
+                yield event(record, record.revision, is_initial=False)
 
 
 async def _list_with_revision(
@@ -58,7 +68,3 @@ async def _list_with_revision(
         if revision:
             return records, revision
         await asyncio.sleep(_EMPTY_CLUSTER_POLL_S)
-
-
-def _event(record: pb.Sandbox, revision: int, *, is_initial: bool) -> SandboxEvent:
-    return SandboxEvent(SandboxInfo.from_proto(record), record.project, revision, is_initial)

@@ -21,6 +21,7 @@ from prism_contract.errors import (
     PermissionDeniedError,
 )
 from prism_contract.rpc.call_end import CallEnd
+from prism_contract.specs import settings_of
 from prism_control.api.access.hidden import hides_output
 from prism_control.api.sandboxes.kept_requests import KeptRequests
 from prism_control.api.sandboxes.stored_results import or_stored_result
@@ -261,8 +262,12 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
                 proto.usage.CopyFrom(usage)
         return proto
 
-    async def _wait_for_settings(self, changed: sandbox_pb2.Sandbox, context: Context) -> None:
+    async def _wait_for_settings(
+        self, changed: sandbox_pb2.Sandbox, context: Context, *, only_network: bool
+    ) -> None:
         """Wait until the node applies the changed settings of a sandbox, or newer ones.
+
+        An agent of an older release reports only the network, and cannot apply other settings.
 
         Raises:
             NodeUnreachableError: The node has not applied the settings in time.
@@ -277,8 +282,11 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
                 if row.state not in HAS_PROCESSES and not lets_calls_finish(row):
                     return
                 wanted = sandbox_proto(row).spec
-                for usage in await probes.usages(self._api, row, settings=wanted):
-                    if usage.HasField("network") and usage.network == wanted.network:
+                settings = settings_of(wanted)
+                for usage in await probes.usages(self._api, row):
+                    has_network = usage.HasField("network") and usage.network == wanted.network
+                    has_others = usage.HasField("settings") and usage.settings == settings
+                    if has_network and (only_network or has_others):
                         return
             if loop.time() >= end_s:
                 raise NodeUnreachableError(

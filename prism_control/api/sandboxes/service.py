@@ -292,7 +292,7 @@ class SandboxServicer(DataPath):
         if request.HasField("network") or waits_for_start:
             # A response that was forwarded from the leader is still serialized.
             changed = sandbox_pb2.Sandbox.FromString(encode(changed))
-            await self._wait_for_settings(changed, context)
+            await self._wait_for_settings(changed, context, only_network=not has_agent_fields)
         return changed
 
     async def DeleteSandbox(  # type: ignore[override]  # encoded already
@@ -429,9 +429,8 @@ class SandboxServicer(DataPath):
         self, request: sandbox_pb2.WatchSandboxesRequest, context: Context
     ) -> AsyncIterator[bytes | sandbox_pb2.WatchSandboxesResponse]:
         """Stream each change after a revision, and the current revision while nothing changes."""
-        labels = names.validate_labels(request.label_selector, "label_selector")
         project = visible_project(all_projects=request.all_projects)
-        matches = SandboxFilter(project, labels=frozenset(labels.items())).matcher()
+        is_wanted = _change_filter(request, project)
         if request.revision < 0:
             raise InvalidArgumentError(
                 f"revision: must be at least 0, not {request.revision}", field="revision"
@@ -458,10 +457,7 @@ class SandboxServicer(DataPath):
             events = self._api.machine().changes_since(revision, _EVENTS_PER_READ_MAX)
             if events:
                 revision = events[-1].revision
-            rows = [event.row for event in events if isinstance(event, SandboxChanged)]
-            if request.sandbox:
-                rows = [row for row in rows if request.sandbox in (row.id, row.name)]
-            rows = list(filter(matches, rows))
+            rows = [it.row for it in events if isinstance(it, SandboxChanged) and is_wanted(it)]
             sent = 0
             for response in self._events.encode(rows):
                 progress_at = loop.time() + _PROGRESS_INTERVAL_S
@@ -496,6 +492,27 @@ class SandboxServicer(DataPath):
             return []
         measured = await self._with_usage(row, sandbox_proto(row))
         return [measured] if measured.HasField("usage") else []
+
+
+def _change_filter(
+    request: sandbox_pb2.WatchSandboxesRequest, project: str | None
+) -> Callable[[SandboxChanged], bool]:
+    """Return a function that says whether a watch sends a change."""
+    labels = names.validate_labels(request.label_selector, "label_selector")
+    matches = SandboxFilter(project, labels=frozenset(labels.items())).matcher()
+    # A watch sees each change in the cluster, and reading a field of a message is slow.
+    reference = request.sandbox
+    with_unmatched = request.with_unmatched
+
+    def is_wanted(change: SandboxChanged) -> bool:
+        row = change.row
+        if reference and reference not in (row.id, row.name):
+            return False
+        if matches is None or matches(row):
+            return True
+        return with_unmatched and change.previous is not None and matches(change.previous)
+
+    return is_wanted
 
 
 def _needs_start(command: Command, row: SandboxRow) -> bool:

@@ -154,6 +154,21 @@ def test_watch_continues_after_the_last_event(gateway: GatewayClient, sandbox: s
     assert b"\nid: " in received
 
 
+def test_patch_sets_and_removes_the_start_command_and_the_ttl(gateway: GatewayClient) -> None:
+    request = {"name": "patched", "spec": {"ttl": "3600s"}, "waitUntil": "WAIT_UNTIL_READY"}
+    assert "expireTime" in gateway.request("POST", "/v1/sandboxes", request).json
+    path = "/v1/sandboxes/patched"
+    start = {"args": ["sleep", "900"]}
+    changes = {"startCommand": start, "idleTimeout": "600s", "onIdle": "ON_IDLE_STOP", "ttl": "0s"}
+    assert "expireTime" not in gateway.request("PATCH", path, changes).json
+    settings = gateway.request("GET", f"{path}?withUsage=true").json["usage"]["settings"]
+    assert settings["startCommand"]["args"] == start["args"]
+    assert settings["idleTimeout"] == "600s"
+    changed = gateway.request("PATCH", path, {"removeStartCommand": True, "idleTimeout": "0s"})
+    assert not {"startCommand", "idleTimeout"} & changed.json["spec"].keys()
+    gateway.request("DELETE", path)
+
+
 def test_archives_have_set_id_bits_only_on_request(gateway: GatewayClient, sandbox: str) -> None:
     archive = encode(Entry(b"su", Kind.FILE, 0o6755)) + END
     gateway.request("PUT", f"{sandbox}/archive?path=/tmp&keepOwners=true", archive)

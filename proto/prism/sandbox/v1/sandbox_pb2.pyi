@@ -1787,6 +1787,7 @@ class SandboxUsage(_message.Message):
     AGENT_START_TIME_FIELD_NUMBER: _builtins.int
     PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     LAST_ACTIVITY_TIME_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     memory_bytes: _builtins.int
@@ -1845,6 +1846,12 @@ class SandboxUsage(_message.Message):
     def last_activity_time(self) -> _timestamp_pb2.Timestamp:
         """As in Sandbox. Set if only one sandbox is measured."""
 
+    @_builtins.property
+    def settings(self) -> Global___SandboxSpec:
+        """The `start_command`, `idle_timeout` and `on_idle` that the node currently applies, and no other
+        field. Set by the same calls as `network`, but not while the node replaces the start command.
+        """
+
     def __init__(
         self,
         *,
@@ -1862,10 +1869,11 @@ class SandboxUsage(_message.Message):
         agent_start_time: _timestamp_pb2.Timestamp | None = ...,
         peak_memory_bytes: _builtins.int | None = ...,
         last_activity_time: _timestamp_pb2.Timestamp | None = ...,
+        settings: Global___SandboxSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "processes", b"processes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "processes", b"processes", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "history", b"history", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "ports", b"ports", "processes", b"processes", "sandbox_id", b"sandbox_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes", "_memory_bytes", b"_memory_bytes", "_oom_kills", b"_oom_kills", "_peak_memory_bytes", b"_peak_memory_bytes", "_processes", b"_processes", "agent_start_time", b"agent_start_time", "cpu_time", b"cpu_time", "disk_bytes", b"disk_bytes", "history", b"history", "last_activity_time", b"last_activity_time", "limits", b"limits", "measure_time", b"measure_time", "memory_bytes", b"memory_bytes", "network", b"network", "oom_kills", b"oom_kills", "peak_memory_bytes", b"peak_memory_bytes", "ports", b"ports", "processes", b"processes", "sandbox_id", b"sandbox_id", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_bytes: _TypeAlias = _typing.Literal["disk_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_bytes: _TypeAlias = _typing.Literal["_disk_bytes", b"_disk_bytes"]  # noqa: Y015
@@ -2468,6 +2476,7 @@ class WatchSandboxesRequest(_message.Message):
     SANDBOX_FIELD_NUMBER: _builtins.int
     ALL_PROJECTS_FIELD_NUMBER: _builtins.int
     WITH_USAGE_FIELD_NUMBER: _builtins.int
+    WITH_UNMATCHED_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Send all changes after this revision. 0 sends only new changes."""
     sandbox: _builtins.str
@@ -2480,6 +2489,8 @@ class WatchSandboxesRequest(_message.Message):
     """If true, also send the sandbox every second while it has processes, with its `usage`. Needs
     `sandbox`.
     """
+    with_unmatched: _builtins.bool
+    """If true, also send the change by which a sandbox stops matching `label_selector`."""
     @_builtins.property
     def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Send only changes of sandboxes that have all these labels."""
@@ -2492,10 +2503,11 @@ class WatchSandboxesRequest(_message.Message):
         sandbox: _builtins.str = ...,
         all_projects: _builtins.bool = ...,
         with_usage: _builtins.bool = ...,
+        with_unmatched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "label_selector", b"label_selector", "revision", b"revision", "sandbox", b"sandbox", "with_usage", b"with_usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_projects", b"all_projects", "label_selector", b"label_selector", "revision", b"revision", "sandbox", b"sandbox", "with_unmatched", b"with_unmatched", "with_usage", b"with_usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2631,8 +2643,8 @@ class UpdateSandboxRequest(_message.Message):
     def start_command(self) -> Global___StartCommand:
         """New start command, which replaces the earlier one together with its readiness check. A READY
         sandbox ends the earlier command and starts the new one before the call returns. A PAUSED one
-        does so at its next exec or connection. An unchanged start command is not started again. Fails
-        with WRONG_STATE if the sandbox is SAVED. `on_demand` has no effect.
+        does so when it is resumed. An unchanged start command is not started again. Fails with
+        WRONG_STATE if the sandbox is SAVED. `on_demand` has no effect.
         """
 
     @_builtins.property

@@ -58,6 +58,20 @@ async def test_watch_of_a_sandbox_sends_its_usage_and_each_change_at_once() -> N
     assert changed.state == pb.SANDBOX_STATE_STOPPED
 
 
+@pytest.mark.parametrize("with_unmatched", [False, True])
+async def test_the_removal_of_a_watched_label_is_sent_only_on_request(with_unmatched: bool) -> None:
+    leader = Leader()
+    leader.create_in_state(SandboxState.READY)
+    request = pb.WatchSandboxesRequest(label_selector={"app": "a"}, with_unmatched=with_unmatched)
+    watch: Any = leader.sandboxes.WatchSandboxes(request, CALL)
+    await anext(watch)
+    for value in "abca":
+        update = pb.UpdateSandboxRequest(sandbox="s1", labels={"app": value})
+        await leader.sandboxes.UpdateSandbox(update, CALL)
+    sent = pb.WatchSandboxesResponse.FromString(await anext(watch)).sandboxes
+    assert "".join(it.spec.labels["app"] for it in sent) == ("aba" if with_unmatched else "aa")
+
+
 async def test_a_watch_sends_a_change_that_happens_while_it_waits_for_its_rate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

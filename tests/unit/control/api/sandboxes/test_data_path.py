@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_contract.errors import NoLeaderError, PermissionDeniedError, WrongStateError
 from prism_control.api.sandboxes.data_path import DataPath
 from prism_control.calls.shared_channels import start_call
+from prism_control.state.commands import FULL_UPDATE_VERSION, RaiseVersion
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import Egress
 from prism_daemon_base import caller
@@ -62,6 +63,22 @@ def test_a_call_whose_end_grpc_reports_twice_is_released_once() -> None:
     [on_end] = call.add_done_callback.call_args.args
     on_end(call)
     on_end(call)
+
+
+async def test_the_removal_of_a_start_command_is_in_force_when_the_update_returns() -> None:
+    leader = Leader()
+    old = pb.SandboxSpec(start_command={"args": ["old"]})
+    leader.create_in_state(SandboxState.READY, for_agent=old.SerializeToString())
+    leader.run(RaiseVersion(FULL_UPDATE_VERSION))
+    spec = (await leader.sandboxes.GetSandbox(pb.GetSandboxRequest(sandbox="s1"), CALL)).spec
+    applied = (old, None, pb.SandboxSpec())
+    answers = [pb.SandboxUsage(network=spec.network, settings=it) for it in applied]
+    leader.agents["MeasureSandboxes"] = lambda *_: pb.MeasureSandboxesResponse(
+        usages=[answers.pop(0)]
+    )
+    removal = pb.UpdateSandboxRequest(sandbox="s1", remove_start_command=True)
+    await leader.sandboxes.UpdateSandbox(removal, CALL)
+    assert not answers
 
 
 async def test_new_network_rules_are_in_force_when_the_update_returns() -> None:
