@@ -17,9 +17,16 @@ from prism_daemon_base.capabilities import Capability
 
 
 class PauseHandler:
-    """Performs `Pause` and `Resume` actions."""
+    """Performs `Pause` and `Resume` actions. It calls `on_ready` when a sandbox runs again."""
 
-    def __init__(self, state: AgentState, leases: Leases, histories: Histories) -> None:
+    def __init__(
+        self,
+        state: AgentState,
+        leases: Leases,
+        histories: Histories,
+        on_ready: Callable[[SandboxHandle], None],
+    ) -> None:
+        self._on_ready = on_ready
         self._histories = histories
         self._state = state
         self._leases = leases
@@ -55,6 +62,7 @@ class PauseHandler:
             if failure is not None:
                 await self._connect(handle)
                 state.perform(state.reconciler.pause_failed(record.sandbox_id, failure))
+                self._on_ready(handle)
             else:
                 # The supervisor reads this message when it is thawed. It removes the lease: a
                 # frozen sandbox runs nothing, however long it is paused.
@@ -82,6 +90,7 @@ class PauseHandler:
                 await self._connect(handle)
             await handle.connections.listen_again()
             state.perform(state.reconciler.resumed(record.sandbox_id))
+            self._on_ready(handle)
 
     def _has_phase(self, handle: SandboxHandle, phase: Phase) -> bool:
         """Return whether the sandbox is still in a phase: it may have ended during a wait."""
