@@ -163,8 +163,8 @@ class AsyncSandbox(AsyncSandboxCommands, AsyncSandboxNetwork, AsyncSandboxSnapsh
                 `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
                 rules are in effect when the call returns. To add a rule, call the method `allow`.
             allow_dns: Names that the sandbox may connect to.
-            idle_timeout: As in `create`. The idle time begins again. "never" removes the timeout,
-                and keeps `on_idle` for a later one.
+            idle_timeout: As in `create`. If it differs, the idle time begins again. "never" removes
+                the timeout, and keeps `on_idle` for a later one.
             on_idle: As in `create`.
             start_command: As in `create`. It replaces the earlier one with its check, and starts
                 now if the sandbox runs and the command is another one. False ends and removes it.

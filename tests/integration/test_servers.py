@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
+from prism_client import AsyncPrism, PrismError, SandboxRestoredError
 from tests import needs
 from tests.integration.recoveries import drain, has_recovered
+from tests.integration.servers import LEAVE, fails_once
 from tests.rigs.cluster import Cluster
 from tests.rigs.preludes import short_lease
 from tests.rigs.shared import Project
@@ -17,7 +18,6 @@ pytestmark = needs.sandboxes
 
 SERVER = ["sh", "-c", "sleep 0.2; exec python3 -m http.server -b 127.0.0.1 8000"]
 GET = ["bash", "-c", ": < /dev/tcp/127.0.0.1/8000"]
-LEAVE = "sleep 600 & until grep -qa ^sleep /proc/$!/cmdline; do :; done"
 
 
 async def test_each_copy_has_its_server_and_names_the_lost_programs(
@@ -62,14 +62,6 @@ async def test_a_recovery_has_its_server_and_names_the_lost_programs(
         await cluster.agents[(await web.info()).node].kill()
         await has_recovered(cluster, web, 3)
         await check()
-
-
-async def fails_once(sandbox: AsyncSandbox, text: str) -> PrismError:
-    with pytest.raises(PrismError, match=text) as failed:
-        await sandbox.exec("touch ran")
-    assert failed.value.reason == "SERVER_NOT_READY"
-    await sandbox.exec("test ! -e ran", check=True)
-    return failed.value
 
 
 async def test_a_broken_server_fails_one_command_with_its_origin(prism: AsyncPrism) -> None:

@@ -10,7 +10,7 @@ import pytest
 from prism_client import AsyncPrism, AsyncSandbox, InvalidArgumentError, SandboxRestoredError
 from tests import needs
 from tests.integration.recoveries import has_recovered
-from tests.integration.test_servers import LEAVE, fails_once
+from tests.integration.servers import LEAVE, fails_once
 from tests.rigs.cluster import Cluster
 from tests.rigs.faults import restart_agent
 from tests.rigs.preludes import short_lease
