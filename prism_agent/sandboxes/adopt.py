@@ -14,7 +14,7 @@ from prism_agent.data.disks.rescue import set_aside
 from prism_agent.data.disks.saved_machine import find_saved
 from prism_agent.data.images.image import ImageConfig
 from prism_agent.guest.supervisor.client import UnsupportedSupervisorError
-from prism_agent.reconciler.model import UP, Phase
+from prism_agent.reconciler.model import IDLE_TIMEOUT, UP, Desired, Phase
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.execs.context import RunningSandbox
@@ -175,7 +175,7 @@ class AdoptHandler:
         A sandbox that ran becomes STOPPED, so that its owner learns of the reboot. A sandbox that
         is rescheduled after the loss of its node starts again. If it is restored from its history,
         the leader restarts it instead: its disk can lack acknowledged files, and its clients must
-        be notified.
+        be notified. For the same reason, its disk must not become the last step of a stop.
         """
         if record.boot_id in ("", boot_id()):
             return
@@ -183,6 +183,9 @@ class AdoptHandler:
         restores_from_history = (
             parse_spec(record.wanted.spec).on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
         )
+        if restores_from_history and record.phase is Phase.STOPPING:
+            # Otherwise `StopHandler.end_processes` has ended it, and has written its disk.
+            was_running = record.wanted.desired is Desired.STOPPED or record.reason == IDLE_TIMEOUT
         if (
             was_running
             and record.wanted.reschedules

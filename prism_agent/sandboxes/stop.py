@@ -187,10 +187,12 @@ class StopHandler:
         has_run = not writer.has_ended
         is_at_rest = not (delete or writer.is_leaving or sandbox.stop_is_failure)
         writer.appender.is_at_rest = is_at_rest
+        # No step has the storage of a container engine, which any machine can have on its disk.
+        has_all_files = is_at_rest and not await self._state.is_machine(history.handle)
         await history.ended(("deleted" if delete else "stopped") + why)
         if is_at_rest and writer.is_restorable:
             await _wait_for_copy(writer, sandbox)
-            if has_run and not (writer.gap or writer.is_abandoned):
+            if has_run and has_all_files and not (writer.gap or writer.is_abandoned):
                 history.handle.stored_epoch = sandbox.epoch
 
     def _finish_delete(self, handle: SandboxHandle) -> None:

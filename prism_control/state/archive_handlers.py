@@ -60,7 +60,7 @@ def annotate(tables: Tables, command: AnnotateHistory) -> Applied | Refused:
     if too_many or new.annotation_bytes > _ANNOTATION_BYTES_MAX:
         text = "a history can have 64 scores and 64 texts, with 16 KiB in all: remove some"
         return Refused(RefusalKind.INVALID, text, "metadata")
-    if not histories.has_room_for_annotations(row.owner):
+    if not histories.has_room_for_annotations(row.owner, tables.command_version):
         text = "too many histories wait for the archive: see `prismctl info`, and try again"
         return Refused(RefusalKind.QUOTA_EXCEEDED, text)
     # The old version stays in its part, so endless changes would fill the disks.

@@ -30,9 +30,14 @@ from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.objects import stream_position
 
 #: Size of all rows, which each control node keeps in memory.
-HISTORIES_BYTES_MAX: Final = 256 * MIB
-#: Size of the rows of one owner, so that one owner cannot fill the table.
-OWNER_HISTORIES_BYTES_MAX: Final = 64 * MIB
+HISTORIES_BYTES_MAX: Final = 1024 * MIB
+#: Size of the rows of one owner, so that one owner cannot fill the table. A stopped sandbox keeps
+#: its row, and 100,000 of them must fit.
+OWNER_HISTORIES_BYTES_MAX: Final = 512 * MIB
+#: The first command version with these two limits.
+LARGE_TABLE_VERSION: Final = 3
+#: The limits of earlier command versions: for all rows, and for those of one owner.
+_EARLIER_LIMITS: Final = 256 * MIB, 64 * MIB
 #: Estimated memory of a row without its spec and annotations.
 _ROW_BYTES: Final = 768
 #: Estimated memory of one score or text, besides its content.
@@ -175,6 +180,13 @@ class DetachSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=161):
     sandbox_ids: tuple[str, ...]
 
 
+def table_limits(command_version: int) -> tuple[int, int]:
+    """Return the maximum size of all rows, and of the rows of one owner."""
+    if command_version < LARGE_TABLE_VERSION:
+        return _EARLIER_LIMITS
+    return HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX
+
+
 class HistoryTable:
     """All histories, and their logs. Only commands may change them."""
 
@@ -234,10 +246,15 @@ class HistoryTable:
             return False
         if row.spec.volumes or row.spec.private or row.spec.gang:
             return False  # its place matters to others
-        log = self.logs.rows[self.rows[row.id].streams[-1].log_id]
+        # After a move, the last stream is empty, and an earlier one has the last step.
+        streams = (it for it in self.rows[row.id].streams if it.placed_epoch == row.placed_epoch)
+        return all(self._outlives(self.logs.rows[it.log_id], row.node_id) for it in streams)
+
+    def _outlives(self, log: LogRow, node_id: str) -> bool:
+        """Return whether the steps of a log can be restored without a node."""
         if log.is_damaged or not all(it.pin for it in log.images):
             return False
-        others = (self._nodes.get(it) for it in log.in_sync.holders if it != row.node_id)
+        others = (self._nodes.get(it) for it in log.in_sync.holders if it != node_id)
         return bool(log.in_sync.store) or any(it and it.state is NodeState.READY for it in others)
 
     def can_go_on(self, row: SandboxRow, node_id: str) -> bool:
@@ -248,25 +265,23 @@ class HistoryTable:
             for log in logs
         )
 
-    def limit_use(self) -> LimitUse:
+    def limit_use(self, command_version: int) -> LimitUse:
         """Return how near the rows are to the limits of `has_room`."""
-        use = of_projects(
-            "history_rows", self._bytes, HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX
-        )
+        use = of_projects("history_rows", self._bytes, *table_limits(command_version))
         return use._replace(project=project_of_owner(use.project) or use.project)
 
-    def has_room_for_annotations(self, owner: str) -> bool:
+    def has_room_for_annotations(self, owner: str, command_version: int) -> bool:
         """Like `has_room`, with twice the limits: creates are refused long before a reward is."""
-        own_bytes = self._bytes[owner] // 2
-        all_bytes = self._bytes.total() // 2
-        return own_bytes < OWNER_HISTORIES_BYTES_MAX and all_bytes < HISTORIES_BYTES_MAX
+        all_max, own_max = table_limits(command_version)
+        return self._bytes[owner] // 2 < own_max and self._bytes.total() // 2 < all_max
 
-    def has_room(self, owner: str, spec: Spec) -> bool:
+    def has_room(self, owner: str, spec: Spec, command_version: int) -> bool:
         """Return whether the limits allow one more history."""
+        all_max, own_max = table_limits(command_version)
         more_bytes = _ROW_BYTES + spec_bytes(spec)
         return (
-            self._bytes[owner] + more_bytes <= OWNER_HISTORIES_BYTES_MAX
-            and self._bytes.total() + more_bytes <= HISTORIES_BYTES_MAX
+            self._bytes[owner] + more_bytes <= own_max
+            and self._bytes.total() + more_bytes <= all_max
         )
 
     def follow(self, row: SandboxRow, owner: str, now_ms: int) -> None:

@@ -19,7 +19,7 @@ def limit_uses(tables: Tables) -> Iterator[LimitUse]:
     yield of_projects("sandbox_rows", row_bytes, SANDBOXES_BYTES_MAX)
     yield of_projects("volumes", {name: it.volume_count for name, it in indexes}, VOLUMES_MAX)
     yield tables.catalogue.limit_use()
-    yield tables.histories.limit_use()
+    yield tables.histories.limit_use(tables.command_version)
     yield tables.usage.limit_use()
     objects = max((len(tables.catalogue.reported(it)) for it in tables.nodes), default=0)
     yield LimitUse("node_objects", objects, INVENTORY_OBJECTS_MAX)

@@ -69,10 +69,11 @@ from prism_control.state.transitions import (
 #: Temporary reasons of a running sandbox.
 _TEMPORARY_REASONS: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
+_NODE_REBOOTED: Final = "NODE_REBOOTED"
 #: The reasons for which a node ends a sandbox that then starts again, and what the node has done.
 _CRASHES: Final = {
     LEASE_EXPIRED: "lost contact with the leader, and stopped it",
-    "NODE_REBOOTED": "was rebooted",
+    _NODE_REBOOTED: "was rebooted",
     "PROCESS_LOST": "has lost its processes",
     HISTORY_UNREACHABLE: "could not get the data of its files",
 }
@@ -156,6 +157,9 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
         return  # a tombstone never changes
     if row.restore is not None and report.epoch >= row.epoch:
         row = restores.settle(tables, row, row.restore, report)
+    if report.epoch > row.epoch and row.has_last_step:
+        # The control plane has lost the write that started the sandbox, so its files are unknown.
+        row = tables.update_sandbox(row, has_last_step=False)
     if report.epoch > row.epoch and row.saved is not None:
         if report.epoch > _EPOCH_MAX:
             return
@@ -290,6 +294,12 @@ def _failed_to_wake(row: SandboxRow, report: Report) -> bool:
     """Return whether the start of a stopped sandbox has failed on a new node."""
     was_stopped = row.transition is not None and row.transition.was_stopped
     return was_stopped and report.state is ObservedState.FAILED
+
+
+def _reboot_cut_off_stop(row: SandboxRow, report: Report) -> bool:
+    """Return whether the disk of a restorable sandbox can lack files that its history has."""
+    is_restored = row.spec.on_node_loss is OnNodeLoss.RESTORE
+    return report.reason == _NODE_REBOOTED and is_restored and row.state is SandboxState.STOPPING
 
 
 def _is_saved(row: SandboxRow, report: Report) -> bool:
@@ -446,6 +456,14 @@ def _stay_stopped(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
     detach(tables, row, why, reason=report.reason, message=report.message[:_MESSAGE_LENGTH_MAX])
 
 
+def _give_up_disk(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
+    if tables.command_version < DETACHES_VERSION:
+        _record_end(tables, row, report, state)
+    else:
+        message = f"its node {row.node_name!r} {_CRASHES[report.reason]}"
+        detach(tables, row, Detached(report.reason, message))
+
+
 def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Recover a LOST sandbox whose node has returned with it, or record that it has ended there.
 
@@ -545,6 +563,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
         (_was_drained_before_arrival, _leave),
         (_node_failed_start, _start_elsewhere),
         (_failed_to_wake, _stay_stopped),
+        (_reboot_cut_off_stop, _give_up_disk),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],

@@ -141,7 +141,7 @@ def check_snapshot_id(tables: Tables, spec: Spec) -> Refused | None:
 
 def _check_history(tables: Tables, project: str, spec: Spec) -> Refused | None:
     owner = tables.image_owner(project)
-    if not tables.histories.has_room(owner, spec):
+    if not tables.histories.has_room(owner, spec, tables.command_version):
         text = "the cluster cannot record more histories: remove some with `prismctl history rm`"
     elif not tables.catalogue.has_room(owner, _STEP_ROWS_BYTES + spec_bytes(spec)):
         text = (

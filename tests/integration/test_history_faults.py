@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 from grpc.aio import AioRpcError
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.reconciler.model import Phase
 from prism_agent.storage.journal import Journal
-from prism_client import AsyncSandbox, IncompleteListError
+from prism_client import AsyncSandbox, IncompleteListError, SandboxRestoredError
 from tests import needs
 from tests.integration.recoveries import drain
 from tests.integration.replication import replicated
@@ -82,6 +84,28 @@ async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
         await sandbox.exec("echo 1 > a")
         await sandbox.history()
         await reboot(agent, sandbox)
+        assert (await sandbox.exec("cat a")).stdout == "1\n"
+
+
+async def test_a_disk_that_a_reboot_has_set_back_during_a_stop_is_not_used(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
+        agent = cluster.agents["one"]
+        sandbox = await cluster.prism.create(on_node_loss="restore", stop_grace_period="5m")
+        # In place of the writes that a power failure loses, the stop removes the file.
+        server = "trap 'rm a' TERM; echo 1 > a; while :; do sleep 0.05; done"
+        await sandbox.files.write("server", server)
+        await sandbox.exec("sh server >/dev/null 2>&1 & until [ -s a ]; do sleep 0.02; done")
+        await sandbox.exec("true")
+        cluster.control.call("StopSandbox", sandbox=sandbox.id)
+        stopping = Phase.STOPPING
+        wait_for("it stops", lambda: agent.records()[sandbox.id].phase is stopping)
+        await reboot(agent, sandbox)
+        row = partial(cluster.control.call, "GetSandbox", sandbox=sandbox.id)
+        wait_for("it has stopped", lambda: row().state == sandbox_pb2.SANDBOX_STATE_STOPPED)
+        assert not row().node_name
+        await sandbox.start()
+        with pytest.raises(SandboxRestoredError, match="rebooted"):
+            await sandbox.exec("true")
         assert (await sandbox.exec("cat a")).stdout == "1\n"
 
 

@@ -6,7 +6,7 @@ import pytest
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client import AsyncSandbox, WrongStateError
+from prism_client import AsyncSandbox, SandboxRestoredError, WrongStateError
 from tests import needs
 from tests.integration.recoveries import HistoryLab, held, recovered, remove_node
 from tests.integration.replication import replicated
@@ -83,6 +83,36 @@ async def test_a_node_is_drained_although_no_node_takes_the_disk(
         await remove_node(lab, node)
         await sandbox.start()
         assert await recovered(sandbox) == "12"
+
+
+async def test_a_sandbox_that_has_moved_outlives_its_new_node_with_its_private_mount(
+    tmp_path: Path,
+) -> None:
+    async with HistoryLab(tmp_path, None, 60, nodes=3) as lab:
+        sandbox, node = await lab.episode(2, mounts=["/data"])
+        await sandbox.exec("echo kept > /data/b", check=True)
+        await sandbox.stop()
+        lab.control.call("DrainNode", node=node)
+        wait_for("the node is drained", lambda: is_empty(lab.control.call("GetNode", node=node)))
+        await remove_node(lab, lab.row(sandbox).node_name)
+        await sandbox.start()
+        assert await recovered(sandbox) == "12"
+        assert await sandbox.files.read("/data/b") == "kept\n"
+
+
+async def test_a_start_without_the_disk_reports_the_gap_of_the_stop(tmp_path: Path) -> None:
+    full = "from prism_agent.sandboxes.history.writer import StepWriter as W, SnapshotQuotaError\n"
+    full += "def check(self, _):\n"
+    full += "    if self.has_ended: raise SnapshotQuotaError('full')\n"
+    full += "W._check_quota = check\n"
+    async with HistoryLab(tmp_path, None, 60, prelude=full) as lab:
+        sandbox, node = await with_server(lab)
+        await sandbox.stop()
+        await remove_node(lab, node)
+        await sandbox.start()
+        with pytest.raises(SandboxRestoredError):
+            await sandbox.exec("true")
+        assert await recovered(sandbox) == "1"
 
 
 async def test_a_command_and_a_fork_wake_an_idle_sandbox_whose_node_is_gone(tmp_path: Path) -> None:

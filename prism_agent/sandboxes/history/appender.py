@@ -183,7 +183,8 @@ class StepAppender:
             names = map(redactor.text, self.memory_files) if redactor.is_complete else [MORE]
             loss |= Loss(memory_files=limit_programs(names))
         if self.is_at_rest and pending.step.kind == pb.STEP_KIND_END and not pending.step.gap:
-            loss = Loss()  # a start on this node would not bring them back either
+            # A start on this node would bring back only the storage of its containers.
+            loss = Loss(is_privileged=self._is_privileged)
         encoded = b"" if result is None else result.SerializeToString()
         return msgspec.structs.replace(
             record,

@@ -127,7 +127,7 @@ class Archiver:
         since_s = self._waiting_since_s
         self._waiting_since_s = {it: since_s.get(it, now_s) for it in histories.finished}
         self._postponed = {key: end_s for key, end_s in self._postponed.items() if end_s > now_s}
-        share_bytes = HISTORIES_BYTES_MAX // 4 // max(1, len(histories.finished))
+        share_bytes = HISTORIES_BYTES_MAX // 16 // max(1, len(histories.finished))
         due = []
         for owner, rows in histories.finished.items():
             postponed = [rows[it] for it in rows.keys() & self._postponed.keys()]

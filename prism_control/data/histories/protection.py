@@ -10,11 +10,7 @@ from prism_control.calls.context import ApiContext
 from prism_control.data.histories.readers import log_of, steps_of
 from prism_control.encoding.rows import timestamp
 from prism_control.scheduler.logs import LogPlanner
-from prism_control.state.histories import (
-    OWNER_HISTORIES_BYTES_MAX,
-    HistoryRow,
-    Stream,
-)
+from prism_control.state.histories import HistoryRow, Stream, table_limits
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
@@ -139,7 +135,8 @@ def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
         warnings.append(
             f"{subject} for a history that cannot be read: see `prismctl ls --state scheduled`"
         )
-    if max(machine.histories.finished_bytes.values(), default=0) > OWNER_HISTORIES_BYTES_MAX / 2:
+    _, own_max = table_limits(machine.command_version)
+    if max(machine.histories.finished_bytes.values(), default=0) > own_max / 2:
         warnings.append(
             "finished histories do not reach the archive, so new ones will soon be refused: see "
             "the log of the leader"

@@ -28,15 +28,13 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
 )
 from prism_control.state.nodes import OBJECT_STORE_LABEL, RuntimeRow
-from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import OnNodeLoss, ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 from tests.rigs.state_builders import MIB, create, register, report, reports
 from tests.unit.control.scaling.fleet import MINUTE, group
 
-#: The sandboxes of one node, and of one project.
+#: The sandboxes of one node.
 _PER_NODE = 500
-_PER_PROJECT = 25_000
 _CAPACITY = ResourceAmounts(10**9, 10**15, 2 * _PER_NODE * 256 * MIB, _PER_NODE)
 _RUNTIMES = (RuntimeRow("fake", True, capabilities=tuple(it.value for it in Capability)),)
 _register = partial(
@@ -57,13 +55,15 @@ class Workspaces:
         self.run([c.RaiseVersion(c.VERSION)])
         self.run([PutNodeGroup(group(nodes_max=1000, **group_options), is_new=True)])
         for first in range(0, count, _PER_NODE):
-            project = f"p{first // _PER_PROJECT}"
-            self.run([CreateProject("", project, NO_QUOTA, 1, project_id=f"pj-{project}")])
             name = f"cpu-{first:08x}"
             self.run([ChangeInstances((InstanceChange(name, "cpu", InstanceState.WANTED),))])
             self.run([_register(name, name=name)])
             keys = [f"s{it}" for it in range(first, min(count, first + _PER_NODE))]
-            options = {"on_node_loss": OnNodeLoss.RESTORE, "history_ms": 1000, "project": project}
+            options = {
+                "on_node_loss": OnNodeLoss.RESTORE,
+                "history_ms": 1000,
+                "for_agent": bytes(4000),
+            }
             self.run(create(it, **options) for it in keys)
             self.run([c.AssignSandboxes(tuple(c.Placement(it, 1, name) for it in keys))])
             stopped = partial(

@@ -5,10 +5,11 @@ import pytest
 from prism_contract.image_names import SNAPSHOT
 from prism_control.state import commands as c
 from prism_control.state.histories import DetachSandboxes, ResumeHistory
-from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState
+from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState, is_asleep
+from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.nodes import SNAPSHOTS_LABEL
 from prism_control.state.results import Ok, Refused
-from tests.rigs.state_builders import MIB, Driver, create, register, report, restored
+from tests.rigs.state_builders import MIB, Driver, create, register, report, reports, restored
 from tests.unit.control.state.histories import first_log, start
 
 START = c.StartSandbox("", b"", "s1")
@@ -86,6 +87,33 @@ def test_the_disk_stays_while_no_other_place_has_the_log(state: Driver) -> None:
     assert state.sandbox().node_id == "n1"
     state.run(register("n2"), DETACH)
     assert not state.sandbox().node_id
+
+
+def test_a_disk_that_has_moved_stays_while_no_place_has_the_log_of_its_stop(state: Driver) -> None:
+    state.run(register("n3"), register("n4"), c.LoseNode("n2", "i1", 0), c.CordonNode("n1", True))
+    state.run(BeginMove(MoveRow("m", "n1", "n3", ("s1",))), FinishMove("m"), LOSE)
+    detach = DetachSandboxes("n3", ("s1",))
+    state.run(detach)
+    assert state.sandbox().node_id == "n3"
+    state.run(register("n2"), detach)
+    assert not state.sandbox().node_id
+
+
+def test_the_disk_stays_if_it_has_run_since_the_backup_of_the_control_plane(state: Driver) -> None:
+    later = report(ObservedState.STOPPED, epoch=state.sandbox().epoch + 1)
+    state.run(register(reports=(later,)), DETACH)
+    assert state.sandbox().node_id == "n1"
+
+
+@pytest.mark.parametrize(("version", "node_id"), [(2, "n1"), (c.DETACHES_VERSION, "")])
+def test_a_reboot_during_the_stop_makes_it_start_from_its_history(
+    version: int, node_id: str
+) -> None:
+    state = running(version)
+    state.report(ObservedState.STOPPING, reason=IDLE_TIMEOUT)
+    state.run(reports(report(ObservedState.STOPPED, reason="NODE_REBOOTED")))
+    assert is_asleep(state.sandbox()) == (not node_id)
+    assert state.run_one(START).sandbox.node_id == node_id
 
 
 def test_a_late_command_does_not_detach_the_next_stop_without_its_files(state: Driver) -> None:

@@ -1,4 +1,4 @@
-"""Stops, starts, drains, losses and deletes of one restorable sandbox, in random orders.
+"""Idle stops, wakes, stops, starts, drains, losses and deletes of one sandbox, in random orders.
 
 The state machine is real. The files are a number that each write raises. The model's nodes keep it
 on disks and in the replicas of logs, and delete a disk as soon as the leader does not assign it.
@@ -8,11 +8,20 @@ import random
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from prism_control.state import commands as c
 from prism_control.state.histories import DetachSandboxes, ResumeHistory
-from prism_control.state.model import DesiredState, ObservedState, SandboxState, is_placed
+from prism_control.state.model import (
+    IDLE_TIMEOUT,
+    DesiredState,
+    ObservedState,
+    SandboxState,
+    is_asleep,
+    is_placed,
+)
 from prism_control.state.nodes import NodeState
+from prism_control.state.results import Ok
 from prism_control.state.specs import OnNodeLoss
 from tests.rigs.state_builders import Driver, create, register, reports, restored
 
@@ -27,11 +36,17 @@ class Disk:
     files: int
     is_running: bool = True
     has_last_step: bool = False
+    reason: str = ""
 
     def report(self) -> c.Report:
         state = ObservedState.READY if self.is_running else ObservedState.STOPPED
         return c.Report(
-            "s1", self.placed_epoch, state, epoch=self.epoch, has_last_step=self.has_last_step
+            "s1",
+            self.placed_epoch,
+            state,
+            reason=self.reason,
+            epoch=self.epoch,
+            has_last_step=self.has_last_step,
         )
 
 
@@ -52,6 +67,9 @@ class World:
         #: The files of the step from which the next placement starts.
         self.recovered = 0
         self.is_deleted = False
+        #: Whether a stop of the owner is in force, which no call may undo.
+        self.is_stopped = False
+        self.wakes = 0
 
     def running_disk(self) -> Disk | None:
         row = self.state.sandbox()
@@ -73,10 +91,20 @@ class World:
             self.store(disk)
 
     def stop(self) -> None:
-        self.state.run(c.StopSandbox("", b"", "s1"))
+        self.is_stopped |= isinstance(self.state.run_one(c.StopSandbox("", b"", "s1")), Ok)
 
     def start(self) -> None:
-        self.state.run(c.StartSandbox("", b"", "s1"))
+        if isinstance(self.state.run_one(c.StartSandbox("", b"", "s1")), Ok):
+            self.is_stopped = False
+
+    def wake(self) -> None:
+        """Do what the gate does for a call. It waits while the sandbox is STOPPING."""
+        before = self.state.sandbox()
+        self.state.run(c.StartSandbox("", b"", "s1", only_if_idle=True))
+        if before.state is SandboxState.STOPPED:
+            has_woken = self.state.sandbox().state is not SandboxState.STOPPED
+            assert has_woken != self.is_stopped
+            self.wakes += has_woken
 
     def delete(self) -> None:
         self.state.run(c.DeleteSandbox("", b"", "s1"))
@@ -84,14 +112,22 @@ class World:
 
     # ── the nodes ──
 
-    def stop_by_itself(self) -> None:
-        """End the programs, as for idleness. The report follows later, if at all."""
+    def begin_idle_stop(self) -> None:
+        """Tell the leader at once. The node can go down before it reports the end."""
+        if disk := self.end_programs():
+            stopping = replace(disk.report(), state=ObservedState.STOPPING, has_last_step=False)
+            self.state.run(reports(stopping, node_id=self.state.sandbox().node_id))
+
+    def end_programs(self, reason: str = IDLE_TIMEOUT) -> Disk | None:
+        """Stop the sandbox on its node. The report follows later, if at all."""
         if disk := self.running_disk():
             disk.is_running = False
+            disk.reason = reason
             # Otherwise the last step is a gap, and only the disk has the latest writes.
             disk.has_last_step = self.random.random() < 0.8
             if disk.has_last_step:
                 self.store(disk)
+        return disk
 
     def reconcile(self) -> None:
         row = self.state.sandbox()
@@ -112,10 +148,11 @@ class World:
             stream = self.state.machine.histories.rows["s1"].streams[-1].id
             disk = self.disks[row.node_id] = Disk(row.placed_epoch, 0, stream, self.recovered)
         if row.desired is DesiredState.STOPPED:
-            self.stop_by_itself()
+            self.end_programs("")
         elif disk.epoch < row.epoch:
             assert disk.files >= self.protected
             disk.is_running = True
+            disk.reason = ""
             disk.has_last_step = False
             self.store(disk)
         disk.epoch = row.epoch
@@ -175,6 +212,8 @@ class World:
         assert row.state not in (SandboxState.LOST, SandboxState.FAILED)
         assert self.is_deleted == (row.state in (SandboxState.DELETING, SandboxState.DELETED))
         assert (row.detached is not None) == (row.state is SandboxState.STOPPED and not row.node_id)
+        if row.state is SandboxState.STOPPED:
+            assert is_asleep(row) != self.is_stopped
         assert bool(self.state.machine.histories.rows["s1"].expire_ms) == (
             row.state is SandboxState.DELETED
         )
@@ -183,9 +222,11 @@ class World:
 _WEIGHTS = {
     World.write: 8,
     World.write_in_background: 8,
-    World.stop: 6,
-    World.stop_by_itself: 4,
-    World.start: 6,
+    World.stop: 3,
+    World.end_programs: 4,
+    World.begin_idle_stop: 4,
+    World.wake: 10,
+    World.start: 4,
     World.delete: 0.3,
     World.reconcile: 20,
     World.go_down: 5,
@@ -201,6 +242,7 @@ _WEIGHTS = {
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 50))
 def test_no_order_loses_the_sandbox_or_a_protected_write(first_seed: int) -> None:
+    wakes = 0
     for seed in range(first_seed, first_seed + 50):
         print("seed", seed)
         world = World(seed)
@@ -212,7 +254,10 @@ def test_no_order_loses_the_sandbox_or_a_protected_write(first_seed: int) -> Non
             world.come_back(node_id)
         assert all(it.state is NodeState.READY for it in world.state.machine.nodes())
         world.uncordon()
-        for action in (World.start, World.schedule, World.recover, World.reconcile) * 3:
+        wakes += world.wakes
+        begin = World.start if world.is_stopped else World.wake
+        for action in (begin, World.schedule, World.recover, World.reconcile) * 3:
             action(world)
         end = SandboxState.DELETED if world.is_deleted else SandboxState.READY
         assert world.state.sandbox().state is end
+    assert wakes > 20

@@ -148,8 +148,20 @@ def test_no_name_shows_a_step_that_a_recovery_has_left_out(state: Driver) -> Non
 def test_a_history_without_room_is_refused_at_the_create(
     state: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    state.run(c.RaiseVersion(histories.LARGE_TABLE_VERSION))
     monkeypatch.setattr(histories, "OWNER_HISTORIES_BYTES_MAX", 1000)
     assert state.run_one(create("sb-2", history_ms=1)).kind is RefusalKind.QUOTA_EXCEEDED
+
+
+@pytest.mark.parametrize(("version", "count"), [(2, 127), (histories.LARGE_TABLE_VERSION, 1022)])
+def test_the_room_of_a_project_depends_on_the_command_version(version: int, count: int) -> None:
+    state = Driver()
+    state.run(c.RaiseVersion(version))
+    agent_part = bytes(512 * 1024)  # as much as 100 sandboxes with specs of 4 KiB
+    for number in range(count + 1):
+        result = state.run_one(create(f"s{number}", history_ms=1, for_agent=agent_part))
+    assert len(state.machine.histories.rows) == count
+    assert result.kind is RefusalKind.QUOTA_EXCEEDED
 
 
 def test_a_full_catalogue_still_keeps_the_pulled_image_of_a_history(
