@@ -104,7 +104,8 @@ In a checkout, `make up` installs Prism and then runs this command.
 The daemons also get their own variables from the tables above, as in `PRISM_EGRESS=1 PRISM_PRIVATE_MODELS=10.0.0.0/24 prismctl up`.
 
 - `up` restarts the daemons whose variables have changed, and remembers the values. An empty value removes a variable.
-- It refuses the variables for what it decides itself: names, addresses, data directories, TLS, tokens, and how daemons start and stop.
+- It ignores, with a warning, the variables for what it decides itself: names, addresses, data directories, TLS, tokens, and how daemons
+  start and stop.
 - `PRISM_API`, `PRISM_TOKEN` and `PRISM_TLS_CA` are settings of `prismctl`, so no daemon gets them.
 - The gateway also gets `PRISM_HISTORY`, `PRISM_ON_NODE_LOSS` and `PRISM_REPEAT_WITH_NETWORK`, for the sandboxes that it creates.
 - The nodes of `PRISM_AUTOSCALE` take their settings from the options of their node group.

@@ -62,8 +62,8 @@ NAMES = (
     "gateway",
     *(f"control{i + 1}" for i in range(CONTROL_NODES)),
 )
-#: Suffixes of the files in RUN for each daemon: data, record, unfinished record and log.
-SUFFIXES = ("", ".json", ".partial", ".log")
+#: Suffixes of the files in RUN for each daemon: data, record, unfinished record, log, variables.
+SUFFIXES = ("", ".json", ".partial", ".log", ".variables")
 #: Environment of the started programs. Variables that begin with PRISM_ are left out, except for
 #: PRISM_RUNSC, which describes the machine. `variables.py` says which of them each daemon gets.
 ENVIRONMENT = {
@@ -255,7 +255,7 @@ def delete_links() -> None:
 def delete_files() -> None:
     """Delete the cluster's files. The settings are last: they mark RUN as created by `up`."""
     delete_links()
-    for name in (SECRETS_KEY, "secrets.new", "settings.new"):
+    for name in (SECRETS_KEY, "secrets.new", "settings.new", "up.variables", "variables.new"):
         (RUN / name).unlink(missing_ok=True)
     for path in existing_files():
         if path.is_dir():

@@ -28,7 +28,7 @@ def up(settings: Settings) -> None:
     Environment variables configure the cluster: PRISM_EGRESS=1 lets sandboxes ask for a network,
     PRISM_VM=kvm adds virtual machines, and PRISM_AGENTS is the number of nodes. For a second
     cluster, set PRISM_RUN_DIR and PRISM_PORT_BASE. The daemons also get their own variables, such
-    as PRISM_PRIVATE_MODELS. Those that do not fit this cluster cause an error.
+    as PRISM_PRIVATE_MODELS. Those that do not fit this cluster cause a warning.
     """
     _require_linux()
     check_daemons()

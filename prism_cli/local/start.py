@@ -45,7 +45,7 @@ from prism_cli.local.cluster import (
     write_settings,
 )
 from prism_cli.local.missing import describe_missing
-from prism_cli.local.variables import read_variables, variables_of
+from prism_cli.local.variables import load_variables, read_variables, store_variables, variables_of
 
 #: The timeout is longer, because an agent that offers virtual machines boots one when it starts.
 VM_START_TIMEOUT_S = 180.0
@@ -200,6 +200,7 @@ def check_ports(wanted: list[Daemon]) -> None:
 def start(daemon: Daemon, variables: Mapping[str, str]) -> None:
     """Start a daemon in its own session, and write its record."""
     own = daemon.select(variables)
+    store_variables(daemon.name, own)
     with (RUN / f"{daemon.name}.log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603
             daemon.argv,
@@ -210,7 +211,7 @@ def start(daemon: Daemon, variables: Mapping[str, str]) -> None:
             env=ENVIRONMENT | own,
             start_new_session=True,
         )
-    record = {"pid": process.pid, "start_time": start_time(process.pid), "variables": own}
+    record = {"pid": process.pid, "start_time": start_time(process.pid)}
     partial = RUN / f"{daemon.name}.partial"
     partial.write_text(json.dumps(record))
     partial.rename(RUN / f"{daemon.name}.json")
@@ -229,8 +230,7 @@ def stop_outdated(
     for daemon in all_daemons:
         if running_pid(daemon.name) is None:
             continue
-        record = json.loads((RUN / f"{daemon.name}.json").read_text())
-        is_outdated = record.get("variables", {}) != daemon.select(variables)
+        is_outdated = load_variables(daemon.name) != daemon.select(variables)
         if daemon.name.startswith("agent"):
             if is_outdated or has_new_agent_flags:
                 agents.append(daemon.name)
@@ -300,8 +300,7 @@ def up() -> None:
     egress = integer_variable("PRISM_EGRESS", (stored_settings or {}).get("egress"), 0, 1) or 0
     vm_before = (stored_settings or {}).get("vm", "off")
     vm = vm_variable(vm_before)
-    variables_before = (stored_settings or {}).get("variables", {})
-    variables = read_variables(variables_before)
+    variables = read_variables(load_variables("up"))
     all_daemons = daemons(ports, agents, egress, vm)
     if stored_settings is not None:
         flags_before = (stored_settings.get("egress") or 0, vm_before)
@@ -309,7 +308,6 @@ def up() -> None:
     missing = [daemon for daemon in all_daemons if running_pid(daemon.name) is None]
     check_ports(missing)
     settings = {"base": ports.base, "agents": agents, "egress": egress, "vm": vm}
-    settings["variables"] = variables_before
     if shared_with := SUDO_UID or (stored_settings or {}).get("shared_with"):
         settings["shared_with"] = shared_with
     RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -329,9 +327,8 @@ def up() -> None:
     timeout_s = START_TIMEOUT_S if vm == "off" else VM_START_TIMEOUT_S
     start_all([it for it in all_daemons if it not in gateway], missing, variables, timeout_s)
     start_all(gateway, missing, variables, START_TIMEOUT_S)
-    if variables != variables_before:
-        # Only now, so that the next `up` does not repeat a value that a daemon has refused.
-        write_settings(settings | {"variables": variables})
+    # Only now, so that the next `up` does not repeat a value that a daemon has refused.
+    store_variables("up", variables)
     if SUDO_UID:
         share_with(SUDO_UID)
     runtimes = read_runtimes(ports)

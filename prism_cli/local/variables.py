@@ -1,14 +1,16 @@
-"""Which environment variables of the daemons `prismctl up` passes on, and which it refuses.
+"""Which environment variables of the daemons `prismctl up` passes on, and which it ignores.
 
 The names are listed here, because importing the daemons would slow `prismctl` down. A test compares
 the lists with the flags of the daemons.
 """
 
+import json
 import os
+import sys
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, cast
 
-from prism_cli.local.cluster import ClusterError
+from prism_cli.local.cluster import RUN
 
 
 def _names(text: str) -> frozenset[str]:
@@ -33,8 +35,9 @@ PASSED: Final = {
         "RUN_CODE_LANGUAGES RUN_CODE_WAIT SECRET_FILE TRACES"
     ),
 }
-#: The variables that `up` refuses, by the reason.
-REFUSED: Final = {
+#: The variables that `up` ignores with a warning, by the reason. An error would be too much: they
+#: can be meant for another cluster, and the container image sets PRISM_DATA_DIR.
+IGNORED: Final = {
     "it chooses the addresses itself, from PRISM_PORT_BASE": _names(
         "ADVERTISE CONTROL DIRECT_PORT JOIN LISTEN METRICS RAFT"
     ),
@@ -59,21 +62,36 @@ PATHS: Final = _names(
 def read_variables(before: Mapping[str, str]) -> dict[str, str]:
     """Return the variables for the daemons: those that are set, and else those of the last `up`.
 
-    An empty value removes a variable.
-
-    Raises:
-        ClusterError: A variable is set that the daemons of this cluster cannot get.
+    An empty value removes a variable. Prints a warning for those that no daemon can get.
     """
-    for reason, names in REFUSED.items():
+    for reason, names in IGNORED.items():
         if found := sorted(it for it in names if os.environ.get(it)):
-            raise ClusterError(
-                f"`up` cannot use {', '.join(found)}, because {reason}; "
-                f"run: unset {' '.join(found)}"
-            )
+            print(f"warning: `up` ignores {', '.join(found)}, because {reason}", file=sys.stderr)
     variables = dict(before)
     for name in frozenset[str]().union(*PASSED.values()) & os.environ.keys():
         variables[name] = _with_absolute_paths(name, os.environ[name])
     return {name: value for name, value in sorted(variables.items()) if value}
+
+
+def load_variables(name: str) -> dict[str, str]:
+    """Return the variables with which a daemon was started, or those of the last "up"."""
+    try:
+        return cast("dict[str, str]", json.loads((RUN / f"{name}.variables").read_text()))
+    except FileNotFoundError:
+        return {}
+
+
+def store_variables(name: str, variables: Mapping[str, str]) -> None:
+    """Save variables for `load_variables`. The file is private, as a URL can have a password."""
+    if variables == load_variables(name):
+        return
+    new = RUN / "variables.new"
+    new.touch(mode=0o600)
+    with new.open("w") as file:
+        json.dump(dict(variables), file)
+        file.flush()
+        os.fsync(file.fileno())
+    new.replace(RUN / f"{name}.variables")
 
 
 def _with_absolute_paths(name: str, value: str) -> str:

@@ -10,7 +10,7 @@ from prism_agent.main import command as agent_command
 from prism_cli.local import cluster, start
 from prism_cli.local.cluster import BIN, ROOT
 from prism_cli.local.start import Ports, daemons, prismctl_command
-from prism_cli.local.variables import REFUSED, read_variables
+from prism_cli.local.variables import IGNORED, read_variables
 from prism_control.main import command as control_command
 from prism_gateway.main import command as gateway_command
 
@@ -19,8 +19,8 @@ _NOT_PASSED = {"PRISM_EGRESS", "PRISM_REGISTRIES", "PRISM_API", "PRISM_TLS_CA"}
 
 
 @pytest.mark.parametrize("command", [control_command, agent_command, gateway_command])
-def test_each_variable_of_a_daemon_reaches_it_or_is_refused(
-    command: click.Command, monkeypatch: pytest.MonkeyPatch
+def test_each_variable_of_a_daemon_reaches_it_or_causes_a_warning(
+    command: click.Command, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     [daemon, *_] = (
         it for it in daemons(Ports(None), 1, 0, "off") if Path(it.argv[0]).name == command.name
@@ -29,9 +29,9 @@ def test_each_variable_of_a_daemon_reaches_it_or_is_refused(
     flags = {f"PRISM_{str(it.name).upper()}": it for it in documented if it.name != "version"}
     for name in flags.keys() - _NOT_PASSED:
         monkeypatch.setenv(name, "value")
-        if any(name in it for it in REFUSED.values()):
-            with pytest.raises(cluster.ClusterError, match=f"cannot use {name}, because"):
-                read_variables({})
+        if any(name in it for it in IGNORED.values()):
+            assert name not in read_variables({})
+            assert name in capsys.readouterr().err
         else:
             is_path = flags[name].metavar in ("FILE", "DIR", "DIRECTORY")
             is_path = is_path or isinstance(flags[name].type, click.Path)

@@ -165,6 +165,10 @@ def test_up_restarts_the_daemons_whose_variables_have_changed(cluster: LocalDaem
     ctl(cluster, 0, *create)
     ctl(cluster, 0, "rm", "-f", "asks")
     assert cluster.pid("control1") == control
+    # A value can contain a password.
+    files = [it for it in cluster.directory.iterdir() if it.is_file() and it.suffix != ".log"]
+    modes = {it.stat().st_mode & 0o777 for it in files if "10.9.0.0/24" in it.read_text()}
+    assert modes == {0o600}
 
 
 def test_up_refuses_other_ports_and_ports_in_use(cluster: LocalDaemons, tmp_path: Path) -> None:
