@@ -18,6 +18,9 @@ from pydantic import ValidationError
 
 from prism_client import AsyncPrism
 from prism_client.integrations.openai_agents import PrismSandboxClient, PrismSandboxClientOptions
+from prism_contract.errors import NodeUnreachableError
+from tests.rigs.prismctl_up import LocalDaemons
+from tests.rigs.waiting import until_result
 
 MANIFEST = Manifest(
     entries={
@@ -141,6 +144,25 @@ async def test_sandbox_can_stay(
             assert (await resumed.read(Path("a.txt"))).read() == b"changed"
     finally:
         await sandbox.delete()
+
+
+async def test_a_sandbox_whose_node_is_away_is_not_replaced(tmp_path: Path) -> None:
+    with LocalDaemons(tmp_path / "run") as cluster:
+        async with AsyncPrism(cluster.api) as prism:
+            client = PrismSandboxClient(prism)
+            options = PrismSandboxClientOptions(on_exit="pause")
+            async with await client.create(manifest=MANIFEST, options=options) as session:
+                await session.exec("echo changed > a.txt")
+            sandbox = await prism.connect(session.state.sandbox_id)
+            cluster.end("agent1")
+            await until_result(sandbox.info, lambda it: it.state == "LOST")
+            with pytest.raises(NodeUnreachableError, match="when the node is back"):
+                await client.resume(session.state)
+
+            cluster.up()
+            await until_result(sandbox.info, lambda it: it.state == "PAUSED")
+            async with await client.resume(session.state) as resumed:
+                assert (await resumed.read(Path("a.txt"))).read() == b"changed\n"
 
 
 async def test_directories_of_this_machine_are_refused(client: PrismSandboxClient) -> None:
