@@ -23,7 +23,7 @@ from prism_client.aio.models import to_datetime
 from prism_client.aio.operations import files, sandboxes
 from prism_client.aio.operations.regions import RegionWatch, set_region
 from prism_client.aio.recoveries import send_known_recoveries
-from prism_client.aio.watching import condition_of, list_and_watch
+from prism_client.aio.watching import condition_of, is_moving, list_and_watch
 from prism_client.arguments import to_duration
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import (
@@ -87,6 +87,9 @@ def is_paused(sandbox: pb.Sandbox) -> bool:
         # Its earlier state is unknown. Clients expect a pause at any time if a timeout causes it.
         record = read_record(sandbox.spec.labels)
         return record.awaits_timeout or bool(record.pause_s)
+    if is_moving(sandbox):
+        # A paused sandbox is paused again on its new node.
+        return read_record(sandbox.spec.labels).awaits_timeout
     return sandbox.state in PAUSED_STATES or is_pausing(sandbox)
 
 

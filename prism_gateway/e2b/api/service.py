@@ -16,7 +16,7 @@ from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.watching import condition_of, wait_for_start, wait_until
+from prism_client.aio.watching import condition_of, is_moving, wait_for_start, wait_until
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
@@ -174,7 +174,9 @@ class SandboxApi:
         auto_pause = get_flag(fields, "autoPause")
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
-        sandbox = await get_after_move(connection, request.path_params["id"])
+        sandbox = await get_sandbox(connection, request.path_params["id"])
+        if has_moved := is_moving(sandbox):
+            sandbox = await get_after_move(connection, sandbox.id)
         if is_pausing(sandbox):
             # The cluster refuses a start until the stop has finished.
             await wait_until(
@@ -211,6 +213,9 @@ class SandboxApi:
             if sandbox.state == pb.SANDBOX_STATE_PAUSED:
                 await handle.stop()
             await handle.start()
+        elif has_moved or (sandbox.recoveries and record.awaits_timeout):
+            # A paused sandbox is READY for a moment on its new node. This cancels the next pause.
+            await handle.resume()
         end = datetime.now(UTC) + timedelta(seconds=timeout_s)
         # An earlier attempt may have resumed the sandbox, and then failed.
         if not is_running or record.awaits_timeout or (timeout_end_of(sandbox) or end) < end:

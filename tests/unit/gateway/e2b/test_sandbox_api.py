@@ -27,7 +27,13 @@ from prism_contract.limits import TTL_S_MAX
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b import lifecycle
 from prism_gateway.e2b.api import listing, network, service
-from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, Record, awaits_timeout_label, end_label
+from prism_gateway.e2b.records import (
+    CREATED_BY_E2B,
+    PAUSED_AT_TIMEOUT,
+    Record,
+    awaits_timeout_label,
+    end_label,
+)
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.responses import RefusedError, run_until_first_ends
 
@@ -101,6 +107,34 @@ async def test_connect_during_a_pause_waits_for_it_and_starts_the_sandbox(
     monkeypatch.setattr(service, "wait_until", wait_until)
     await ask(sandbox, f"POST {PATH}/connect")
     assert [call[0] for call in handle.method_calls] == ["start"]
+
+
+def recovering_paused_sandbox(state: pb.SandboxState) -> pb.Sandbox:
+    spec = pb.SandboxSpec(on_node_loss=pb.ON_NODE_LOSS_RESTORE)
+    spec.labels.update({**CREATED_BY_E2B, **awaits_timeout_label(True)})
+    return pb.Sandbox(id=ID, state=state, spec=spec, recoveries=1, epoch=2)
+
+
+@pytest.mark.parametrize("state", [pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY])
+async def test_connect_keeps_a_recovered_sandbox_from_being_paused_again(
+    state: pb.SandboxState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = AsyncMock()
+    ready = recovering_paused_sandbox(pb.SANDBOX_STATE_READY)
+    if state != pb.SANDBOX_STATE_READY:
+        ready.recoveries = 0  # as after a drain
+    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    monkeypatch.setattr(service, "get_after_move", AsyncMock(return_value=ready))
+    await ask(recovering_paused_sandbox(state), f"POST {PATH}/connect")
+    assert [call[0] for call in handle.method_calls] == ["resume"]
+
+
+async def test_a_paused_sandbox_gets_no_timeout_on_its_way_to_another_node() -> None:
+    sandbox = recovering_paused_sandbox(pb.SANDBOX_STATE_STARTING)
+    assert lifecycle.is_paused(sandbox)
+    with pytest.raises(NodeUnreachableError):
+        await ask(sandbox, f"POST {PATH}/timeout", b'{"timeout": 1}')
 
 
 async def test_a_shorter_retention_does_not_delete_a_sandbox_that_another_api_has_stopped() -> None:
