@@ -231,6 +231,9 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
         if next_state(row.state, Cause.RESUME) is not None:
             return resume(tables, command)
         if is_pending_or_starting(row) or row.state in RESTARTING_STATES:
+            if row.transition is not None and row.transition.stays_paused:
+                transition = replace(row.transition, stays_paused=False)
+                return Ok(tables.update_sandbox(row, transition=transition))
             return Ok(row)
     return _start(tables, row, command.kept)
 

@@ -12,19 +12,21 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route, Router
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.operations import sandboxes
 from prism_client.aio.operations.batches import fork_sandbox, start_all
 from prism_client.aio.operations.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import condition_of, is_moving, wait_for_start, wait_until
 from prism_contract.causes import REQUESTED
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_contract.regions import HERE
 from prism_daemon_base import loop_turns
 from prism_gateway.cluster import (
     Cluster,
+    for_client,
     get_after_move,
     get_sandbox,
     may_run_programs,
@@ -176,6 +178,9 @@ class SandboxApi:
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
         sandbox = await get_sandbox(connection, request.path_params["id"])
         if has_moved := is_moving(sandbox):
+            # Otherwise a paused sandbox is frozen again on its new node, and calls can meet that.
+            with suppress(WrongStateError):  # control nodes that are not upgraded
+                await sandboxes.start(for_client(connection, sandbox))
             sandbox = await get_after_move(connection, sandbox.id)
         if is_pausing(sandbox):
             # The cluster refuses a start until the stop has finished.

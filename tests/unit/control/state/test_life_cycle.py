@@ -41,6 +41,13 @@ def test_a_paused_sandbox_is_paused_on_its_next_node(state: Driver) -> None:
     assert state.sandbox().desired is DesiredState.PAUSED
 
 
+def test_a_start_on_its_way_cancels_that_pause(state: Driver) -> None:
+    state.run(c.PauseSandbox("", b"", "s1"), c.LoseNode("n1", "i1", 0))
+    state.run(c.RaiseVersion(c.WAKES_VERSION), c.StartSandbox("", b"", "s1"))
+    start_on_n2(state, ObservedState.READY)
+    assert state.sandbox().desired is DesiredState.RUNNING
+
+
 @pytest.mark.parametrize(
     ("reason", "end"),
     [("START_FAILED", SandboxState.FAILED), ("DATA_UNAVAILABLE", SandboxState.PENDING)],
