@@ -1,4 +1,4 @@
-"""Large workspaces go idle, and wake on their node and after it has died for good. Needs root.
+"""Large workspaces go idle, and wake on their node and after each of two node losses. Needs root.
 
 python -m bench.workspaces
 python -m bench.workspaces --count 4 --gigabytes 0.1 --replica store
@@ -62,21 +62,22 @@ async def _time_wakes(lab: Lab, name: str, sandboxes: list[AsyncSandbox]) -> Non
 
 async def _measure(setup: Setup, count: int) -> dict[str, int]:
     async with open_lab(setup) as lab:
-        first = await lab.start_node("first")
+        node = await lab.start_node("first")
         filled = [await _fill(lab, seed) for seed in range(1, count + 1)]
         sandboxes = [sandbox for sandbox, _ in filled]
         await _wait_until_stopped(sandboxes)
         await _time_wakes(lab, "wake_on_its_node", sandboxes)
-        await _wait_until_stopped(sandboxes)
-
-        await first.clear()
-        await asyncio.to_thread(shutil.rmtree, first.data_dir, ignore_errors=True)
-        await lab.start_node("second")
-        await lab.warm("second")
-        # The first call waits until the lease of the dead node has ended.
-        with lab.timed("wait_for_the_dead_node_s"):
-            await sandboxes[0].exec("true", check=True, timeout=TIMEOUT_S)
-        await _time_wakes(lab, "wake_on_another_node", sandboxes[1:])
+        # After the first move, the files of a workspace can be in two logs.
+        for name in ("second", "third"):
+            await _wait_until_stopped(sandboxes)
+            await node.clear()
+            await asyncio.to_thread(shutil.rmtree, node.data_dir, ignore_errors=True)
+            node = await lab.start_node(name)
+            await lab.warm(name)
+            # The first call waits until the lease of the dead node has ended.
+            with lab.timed(f"first_call_on_a_{name}_node_s"):
+                await sandboxes[0].exec("true", check=True, timeout=TIMEOUT_S)
+            await _time_wakes(lab, f"wake_on_a_{name}_node", sandboxes[1:])
         for sandbox, written in filled:
             await lab.compare(sandbox, written)
             await sandbox.delete()
