@@ -18,7 +18,7 @@ from prism_cli.terminal.output import write_change
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.operations.lifecycle import find_sandbox
-from prism_client.aio.operations.waking import may_wake
+from prism_client.aio.operations.waking import is_asleep, may_wake
 from prism_client.ports import to_target
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
@@ -178,6 +178,8 @@ async def _find_problem(
             f"the sandbox was created before its cluster became the region {region}, so only a "
             "gateway in that region can open the URL: set PRISM_GATEWAY"
         )
+    if is_asleep(sandbox):  # the check would wake it
+        return None
     try:
         async with asyncio.timeout(timeout_s or _CHECK_TIMEOUT_S):
             if await PortForwarder(connection, sandbox).is_open(port):

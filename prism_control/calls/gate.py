@@ -52,6 +52,7 @@ from prism_control.encoding.rows import spec_proto
 from prism_control.state.commands import ResumeSandbox, StartSandbox
 from prism_control.state.model import (
     EPOCH_FIRST,
+    IDLE_TIMEOUT,
     NODE_DRAINED,
     PREEMPTED,
     RESTARTING_STATES,
@@ -507,8 +508,10 @@ def is_restorable(row: SandboxRow) -> bool:
 
 
 def may_sleep(row: SandboxRow) -> bool:
-    """Return whether the idle timeout of a sandbox stops or pauses it."""
-    return spec_proto(row.spec).on_idle in SLEEPS
+    """Return whether the idle timeout of a sandbox stops or pauses it, or has done so."""
+    # An update may have changed `on_idle` since.
+    sleeps = row.reason == IDLE_TIMEOUT and row.state in (SandboxState.PAUSED, SandboxState.STOPPED)
+    return sleeps or spec_proto(row.spec).on_idle in SLEEPS
 
 
 def comes_back(row: SandboxRow, cause: PrismError) -> bool:

@@ -20,7 +20,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.operations import files, sandboxes
+from prism_client.aio.operations import files, sandboxes, waking
 from prism_client.aio.operations.regions import RegionWatch, set_region
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.watching import condition_of, list_and_watch
@@ -92,8 +92,7 @@ def is_paused(sandbox: pb.Sandbox) -> bool:
 
 def is_asleep(sandbox: pb.Sandbox) -> bool:
     """Return whether a sandbox was stopped or paused as idle, and no client has paused it since."""
-    is_idle = sandbox.reason == "IDLE_TIMEOUT" and is_paused(sandbox)
-    return is_idle and not read_record(sandbox.spec.labels).awaits_timeout
+    return waking.is_asleep(sandbox) and not read_record(sandbox.spec.labels).awaits_timeout
 
 
 def get_retention(fields: Mapping[str, Any]) -> int:

@@ -46,8 +46,10 @@ _ENDED: Final = (
 
 def is_asleep(sandbox: pb.Sandbox) -> bool:
     """Return whether the `idle_timeout` of a sandbox stops or pauses it, or has done so."""
-    is_idle = sandbox.reason == IDLE_TIMEOUT and sandbox.state not in _ENDED
-    return is_idle and sandbox.spec.on_idle in SLEEPS
+    if sandbox.state == _STOPPING and sandbox.spec.on_idle not in SLEEPS:
+        return False  # it is being deleted
+    is_down = sandbox.state in (PAUSED, _STOPPING, pb.SANDBOX_STATE_STOPPED)
+    return is_down and sandbox.reason == IDLE_TIMEOUT
 
 
 def may_wake(sandbox: pb.Sandbox) -> bool:

@@ -416,7 +416,7 @@ class Tools:
     async def _locate(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
         """Find a sandbox, and tell the model if it has stopped because it was idle."""
         connection, record = await self._look_up(sandbox)
-        if is_asleep(record) and record.spec.on_idle == pb.ON_IDLE_STOP:
+        if is_asleep(record) and record.state != pb.SANDBOX_STATE_PAUSED:
             notes.get([]).append(_WOKEN)
         return connection, record
 
