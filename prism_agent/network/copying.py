@@ -6,6 +6,7 @@ import os
 import socket
 import ssl
 import struct
+from collections.abc import Callable
 from typing import Final, Self
 
 from prism_agent import limits
@@ -25,6 +26,7 @@ class Endpoint(asyncio.Protocol):
         self._is_server = is_server
         self.transport: asyncio.Transport = None  # type: ignore[assignment]
         self._other: Endpoint | None = None
+        self._on_data: Callable[[bool], None] | None = None
         self._buffer = bytearray()
         self._has_received_eof = self._has_data = False
         #: Set when data arrives or the connection ends.
@@ -61,12 +63,20 @@ class Endpoint(asyncio.Protocol):
         del self._buffer[:size]
         return data
 
-    async def copy(self, server: socket.socket) -> None:
+    async def copy(
+        self, server: socket.socket, on_data: Callable[[bool], None] | None = None
+    ) -> None:
         """Copy data to and from a server until one side has ended. Closes both connections.
 
         If this is cancelled, both sides see that the connection was interrupted.
+
+        Args:
+            server: The connection to the server.
+            on_data: Called whenever data arrives, with whether it comes from the server.
         """
         other = Endpoint(is_server=True)
+        self._on_data = on_data
+        other._on_data = on_data
         try:
             await asyncio.get_running_loop().create_connection(
                 lambda: other, sock=_detach_socket(server)
@@ -106,6 +116,8 @@ class Endpoint(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Forward data, or buffer it until the server is connected."""
         self._has_data = True
+        if self._on_data is not None:
+            self._on_data(self._is_server)
         if self._other is not None:
             self._other.transport.write(data)
             return

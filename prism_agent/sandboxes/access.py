@@ -102,7 +102,7 @@ class SandboxAccess:
         self._commands = CallKind(COMMANDS, is_use=False)
         self._file_calls = CallKind(FILE_CALLS, is_use=True)
         self._file_watches = CallKind(FILE_WATCHES, is_use=False)
-        self._forwards = CallKind(CONNECTIONS, is_use=True)
+        self._forwards = CallKind(CONNECTIONS, is_use=False)  # see `_connect` and `accept`
         self._listeners = CallKind(LISTENERS, is_use=False)
 
     # ── execs, files and ports ──
@@ -351,7 +351,9 @@ class SandboxAccess:
                 limit = CONNECTIONS if len(forwards) < FEW_CONNECTIONS else ACCEPTED
                 project = handle.record.wanted.project
                 if not self._forwards.places.used.find_shortage(project, sandbox_id, limit=limit):
-                    return self._forwards.admit_now(handle).hand_over(forward, forwards)
+                    scope = self._forwards.admit_now(handle)
+                    scope.enter_context(handle.execs.activity.in_use())
+                    return scope.hand_over(forward, forwards)
                 await asyncio.sleep(limit.retry_after_s)
             raise SandboxGoneError("the sandbox ended")
         finally:
@@ -392,6 +394,8 @@ class SandboxAccess:
             is_guest_disk = await self._mark_disk(handle)
             async with contextlib.AsyncExitStack() as stack:
                 stop = stack.enter_context(handle.disk.copying())
+                if self.reconciler.sandboxes[sandbox_id].phase is Phase.READY:
+                    stack.enter_context(self.keep_awake(sandbox_id))  # a stop would end the copy
                 if for_files and is_guest_disk and running is None:
                     running = await stack.enter_async_context(self._stopped.started(handle))
                 elif for_files and is_guest_disk:
@@ -561,6 +565,7 @@ def _connect(scope: CallScope) -> PortForward:
     with scope:
         handle = scope.handle
         forward = _require_running(handle.running).guest.connect(handle.execs.link)
+        forward.on_data = scope.enter_context(handle.execs.activity.connected())
         return scope.hand_over(forward, handle.connections.forwards)
 
 

@@ -24,6 +24,7 @@ from prism_daemon_base.grpc_server.call import ServerCall
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _Opened = TypeVar("_Opened", Files, PortForward)
+_Entered = TypeVar("_Entered")
 
 #: A call may wait for this part of its remaining time. In the rest it can run, or its client learns
 #: why it has not.
@@ -52,6 +53,10 @@ class CallScope:
 
     def __exit__(self, *exc_info: object) -> None:
         self._held.close()
+
+    def enter_context(self, context: contextlib.AbstractContextManager[_Entered]) -> _Entered:
+        """Enter a context, and leave it when the place is freed."""
+        return self._held.enter_context(context)
 
     def hand_over(self, opened: _Opened, members: set[_Opened]) -> _Opened:
         """Keep the place until a file call or a forward ends, and keep that in `members` as long.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from prism.sandbox.v1.sandbox_pb2 import ON_IDLE_PAUSE
 
+from prism_agent.guest.ports.forward import idle_connection_error
 from prism_agent.reconciler.actions import Action
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import IDLE_TIMEOUT, UP, Phase
@@ -122,12 +123,17 @@ class AgentState:
         return sandbox.phase in UP or sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _expire(self, sandbox_id: str, reason: str, message: str) -> None:
-        on_idle = self.handles[sandbox_id].spec.on_idle
-        if reason == IDLE_TIMEOUT and on_idle in SLEEPS:
-            pauses = on_idle == ON_IDLE_PAUSE
-            self.perform(self.reconciler.idled(sandbox_id, message, pauses=pauses))
-        else:
+        handle = self.handles[sandbox_id]
+        if reason != IDLE_TIMEOUT or handle.spec.on_idle not in SLEEPS:
             self.perform(self.reconciler.expired(sandbox_id, reason, message))
+            return
+        pauses = handle.spec.on_idle == ON_IDLE_PAUSE
+        if actions := self.reconciler.idled(sandbox_id, message, pauses=pauses):
+            # Only a new connection wakes the sandbox. Data on an old one would get no answer.
+            handle.execs.activity.forget_connections()
+            for forward in list(handle.connections.forwards):
+                forward.fail(idle_connection_error())
+            self.perform(actions)
 
     def forget(self, sandbox_id: str) -> None:
         """Remove the handle, directory and journal record of a deleted sandbox, if any."""

@@ -114,7 +114,8 @@ class SandboxOptions(StageOptions, total=False):
             `on_idle` happens. A server that only listens does not count. Default: never.
         on_idle: "delete", the default, which waits for all running commands. Or "stop", which keeps
             the files, or "pause", which also keeps the programs. These two do not wait for the
-            start command or background commands, and the next call wakes the sandbox.
+            start command, background commands or silent connections, and the next call wakes the
+            sandbox.
         allow: Addresses that the sandbox may connect to, such as "203.0.113.0/24:443".
         allow_dns: Names that the sandbox may look up and connect to, such as "*.example.org:443".
         downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.

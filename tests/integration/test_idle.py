@@ -18,6 +18,16 @@ OnIdle: TypeAlias = Literal["stop", "pause"]
 ASLEEP = {"stop": "STOPPED", "pause": "PAUSED"}
 #: It listens late, so that a connection which wakes the sandbox must wait for it.
 SERVER = ["sh", "-c", "sleep 0.3; exec python3 -m http.server 3000 -d /workspace"]
+#: Returns each digit that it gets, after that many seconds.
+SLOW_ECHO = """
+import socketserver, time
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self):
+        while digit := self.request.recv(1):
+            time.sleep(int(digit))
+            self.request.send(digit)
+socketserver.ThreadingTCPServer(("", 3000), Echo).serve_forever()
+"""
 both = pytest.mark.parametrize("on_idle", ["stop", "pause"])
 
 
@@ -111,6 +121,50 @@ async def test_requests_to_a_port_wake_and_wait_for_the_server(
         headers = {"Host": f"3000-{box.id}.localhost"}
         answer = await asyncio.to_thread(gateway.request, "GET", "/a", headers=headers)
         assert answer.body == b"kept"
+
+
+@both
+async def test_only_a_connection_with_traffic_or_an_open_request_is_activity(
+    prism: AsyncPrism, on_idle: OnIdle
+) -> None:
+    box = await prism.create(start_command=["python3", "-c", SLOW_ECHO], ready_check=3000)
+    async with box.forward(3000) as address:
+        host, port = address.split(":")
+
+        async def ask(delay_s: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+            reader, writer = await asyncio.open_connection(host, int(port))
+            writer.write(b"%d" % delay_s)
+            assert await reader.read(1) == b"%d" % delay_s
+            return reader, writer
+
+        reader, silent = await ask(0)
+        await box.update(idle_timeout=1, on_idle=on_idle)
+        await asleep(box, on_idle)
+        with pytest.raises(ConnectionResetError):
+            await reader.read(1)
+        _, slow = await ask(2)
+        await asleep(box, on_idle)
+        silent.close()
+        slow.close()
+
+
+@both
+async def test_a_sandbox_still_wakes_after_a_change_of_on_idle(
+    gateway_project: Project, gateway: GatewayClient, on_idle: OnIdle
+) -> None:
+    async with (
+        gateway_project.client() as prism,
+        await prism.create(idle_timeout=0.5, on_idle=on_idle) as box,
+    ):
+        await asleep(box, on_idle)
+        url = ("sandbox", "url", box.id, "3000")
+        await asyncio.to_thread(
+            gateway_project.prismctl, *url, status=0, PRISM_GATEWAY=f"http://{gateway.address}"
+        )
+        assert gateway_project.call("GetSandbox", sandbox=box.id).epoch == 1
+        await box.update(idle_timeout="1h", on_idle="delete")
+        await box.files.write("/workspace/a", "")
+        await box.exec("test -e /workspace/a", check=True)
 
 
 async def test_start_makes_a_sandbox_run_from_each_state(

@@ -118,7 +118,7 @@ class DirectPorts:
         async with await self._open_forward(sandbox_id, port) as forward:
             with await forward.open_connection(port) as program:
                 client.transport.write(prove(secret))
-                await forward.copied(client.copy(program))
+                await forward.copied(client.copy(program, forward.on_data))
 
 
 async def _accept_gateway(connection: socket.socket) -> Endpoint:

@@ -27,6 +27,8 @@ class PortForward(ABC):
     def __init__(self) -> None:
         #: Closed after the connection is closed.
         self.at_end = contextlib.ExitStack()
+        #: Called whenever data passes, with whether it comes from the program in the sandbox.
+        self.on_data: Callable[[bool], None] = lambda _: None
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._failure: Exception | None = None
@@ -140,6 +142,7 @@ class PortForward(ABC):
             if not data:
                 self._received_eof = True
                 return
+            self.on_data(True)
             yield data
 
     async def _read(self, reader: asyncio.StreamReader) -> bytes:
@@ -157,6 +160,7 @@ class PortForward(ABC):
                 "data: the client has already sent eof on this connection", reason="AFTER_EOF"
             )
         assert self._writer is not None  # noqa: S101  (connect comes first)
+        self.on_data(False)
         self._writer.write(data)
         try:
             await self._writer.drain()
@@ -229,6 +233,14 @@ def connection_reset_error() -> PrismError:
     """Return the error for a connection that the sandbox ended without EOF."""
     return WrongStateError(
         "the program in the sandbox reset the connection", reason="CONNECTION_RESET"
+    )
+
+
+def idle_connection_error() -> PrismError:
+    """Return the error for a silent connection whose sandbox goes to sleep."""
+    return WrongStateError(
+        "the connection had no traffic for the sandbox's idle timeout: connect again",
+        reason="CONNECTION_RESET",
     )
 
 

@@ -7,7 +7,7 @@ They are converted to monotonic times of the same age.
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 
 class Activity:
@@ -18,11 +18,23 @@ class Activity:
         self.last_s = time.monotonic()
         #: The number of calls in progress that run no exec, such as file calls. They count as use.
         self._calls = 0
+        #: For each connection to a port, whether the program has sent the latest data.
+        self._is_answered: dict[object, bool] = {}
 
     @property
     def in_call(self) -> bool:
         """Whether a call is in progress."""
         return self._calls > 0
+
+    @property
+    def has_connections(self) -> bool:
+        """Whether a connection to a port is open."""
+        return bool(self._is_answered)
+
+    @property
+    def owes_answer(self) -> bool:
+        """Whether the client of a connection may wait for an answer of the program."""
+        return not all(self._is_answered.values())
 
     def reset(self, last_used_s: float) -> None:
         """Set the last use to a wall clock time, also if that is earlier than the current value."""
@@ -56,6 +68,27 @@ class Activity:
         finally:
             self._calls -= 1
             self.touch()
+
+    @contextlib.contextmanager
+    def connected(self) -> Iterator[Callable[[bool], None]]:
+        """Count a connection to a port while the context is open. Yields its `on_data`."""
+        key = object()
+
+        def on_data(is_answer: bool) -> None:
+            if key in self._is_answered:
+                self._is_answered[key] = is_answer
+                self.touch()
+
+        self._is_answered[key] = False
+        try:
+            yield on_data
+        finally:
+            if self._is_answered.pop(key, None) is not None:
+                self.touch()
+
+    def forget_connections(self) -> None:
+        """Stop counting the open connections, so that their end is no use."""
+        self._is_answered.clear()
 
 
 def _monotonic(at_s: float) -> float:

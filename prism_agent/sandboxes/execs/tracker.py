@@ -412,7 +412,12 @@ class ExecTracker(ExecControl):
     @property
     def busy(self) -> bool:
         """Whether an exec uses the sandbox, a client follows one, or a call is in progress."""
-        return self.activity.in_call or any(
+        activity = self.activity
+        # A silent connection prevents only a delete. Otherwise its client can connect again.
+        sleeps = self.spec.on_idle in SLEEPS
+        if activity.in_call or (activity.owes_answer if sleeps else activity.has_connections):
+            return True
+        return any(
             (exec_.readers and not exec_.record.exec_id.startswith(LISTER))
             or (exec_.running and self._is_use(exec_))
             for exec_ in self._table.all()

@@ -302,7 +302,7 @@ async def test_a_request_wakes_a_paused_sandbox(setup: Setup) -> None:
 @pytest.mark.parametrize("on_idle", ["stop", "pause"])
 async def test_a_signed_link_wakes_an_idle_sandbox(setup: Setup, on_idle: str) -> None:
     options = {
-        "idle_timeout": 0.5,
+        "idle_timeout": 3,
         "on_idle": on_idle,
         "start_command": ["python3", "-m", "http.server", str(PORT)],
         "ready_check": PORT,

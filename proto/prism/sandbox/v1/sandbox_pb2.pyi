@@ -1391,7 +1391,8 @@ class SandboxSpec(_message.Message):
     def idle_timeout(self) -> _duration_pb2.Duration:
         """Time without a command, a file call or a connection to a port after which `on_idle` happens.
         Each running command prevents a delete. It prevents a stop or a pause only while a client reads
-        its output, or if it has a timeout or ON_DISCONNECT_KILL.
+        its output, or if it has a timeout or ON_DISCONNECT_KILL. A silent connection whose server has
+        sent the latest data also prevents only a delete.
         Does not apply to a PAUSED sandbox. If not set, there is no such limit.
         """
 

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
+from prism.sandbox.v1.sandbox_pb2 import ON_IDLE_STOP
 
 from prism_agent import limits
 from prism_agent.node.purge import purge
@@ -131,3 +132,15 @@ async def test_a_restart_of_the_agent_does_not_make_a_sandbox_idle(
     """Its record is from 1970, and does not tell of file calls or port connections since then."""
     async with Node(tmp_path, ProcessRuntime()).add_record(child).running() as node:
         assert node.sandboxes.access.execs(SANDBOX).idle_s() < 60
+
+
+async def test_an_idle_stop_waits_for_a_copy_of_the_disk(
+    tmp_path: Path, child: subprocess.Popen[bytes]
+) -> None:
+    async with Node(tmp_path, ProcessRuntime()).add_record(child).running() as node:
+        execs = node.sandboxes.access.execs(SANDBOX)
+        execs.spec.on_idle = ON_IDLE_STOP
+        (tmp_path / "sandboxes" / SANDBOX / "disk").touch()
+        async with node.sandboxes.access.hold_disk(SANDBOX):
+            assert execs.busy
+        assert not execs.busy
