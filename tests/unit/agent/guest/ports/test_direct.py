@@ -43,6 +43,8 @@ class Node:
         self.address = f"127.0.0.1:{self.ports.port}"
         self.program_port = 0
         self.forwards: set[PortForward] = set()
+        #: For each piece of data that has passed, whether it came from the program.
+        self.traffic: list[bool] = []
         self.context: ssl.SSLContext | None = None
 
     @contextlib.contextmanager
@@ -76,6 +78,7 @@ class _LocalForward(PortForward):
     def __init__(self, node: Node) -> None:
         super().__init__()
         self.at_end.callback(node.forwards.discard, self)
+        self.on_data = node.traffic.append
         self._port = node.program_port
 
     async def open_connection(self, port: int) -> socket.socket:
@@ -134,6 +137,16 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[Node]:
         await running
     program.close()
     assert made.forwards == set()
+
+
+async def test_data_in_each_direction_is_reported_as_traffic(node: Node) -> None:
+    with node.allow(SANDBOX, PORT) as secret:
+        stream = await node.connect(secret)
+        assert await stream.wait_open()
+        for data in (b"a", b"end"):
+            await stream.write(data)
+            assert await stream.read() == data
+    assert node.traffic[-3:] == [True, False, True]
 
 
 async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: Node) -> None:
