@@ -97,9 +97,9 @@ async def test_calls_that_race_with_the_idle_timeout_run_once(
         await asyncio.gather(
             *(box.exec(f"echo {number}{it} >> /workspace/log", check=True) for it in "ab")
         )
-        await asyncio.sleep(timeout_s + offset_s)
+        await asyncio.sleep(timeout_s + offset_s)  # the same
         await box.files.write(f"/workspace/{number}", data)
-        await asyncio.sleep(timeout_s + offset_s)
+        await asyncio.sleep(timeout_s + offset_s)  # the same
         await box.files.move(f"/workspace/{number}", f"/workspace/{number}.bin")
     await asleep(box, on_idle)
     lines = (await box.files.read("/workspace/log")).split()
