@@ -102,10 +102,6 @@ class SandboxPaths:
 
     def find(self, path: str) -> pb.FileInfo | None:
         """Return the file at a path, or None. If the path is a link, return the link's target."""
-        return self._follow(path)[1]
-
-    def _follow(self, path: str) -> tuple[str, pb.FileInfo | None]:
-        """Return the path at which the links end, and the file there if one exists."""
         for followed in range(_LINKS_MAX + 1):
             try:
                 request = pb.StatFileRequest(sandbox=self._sandbox, path=path)
@@ -118,13 +114,13 @@ class SandboxPaths:
                 ) from None
             except RemoteError as error:
                 if error.reason == "FILE_NOT_FOUND":
-                    return path, None
+                    return None
                 if followed and error.reason == "INVALID_ARGUMENT":
                     error.metadata |= BY_SANDBOX
                 raise
             if info.type != pb.FILE_TYPE_SYMLINK:
                 info.path = path  # errors show the path as the user wrote it
-                return path, info
+                return info
             # The server's path ends with the name of the link, also for `link/.`, `.` and `~`.
             path = posixpath.join(posixpath.dirname(info.path), info.link_target)
         raise _mismatch(f"{self._sandbox}:{path}: too many links")
@@ -138,13 +134,13 @@ class SandboxPaths:
                 itself.
             is_directory: Whether a directory is copied.
         """
-        target, info = self._follow(path)
+        info = self.find(path)
         if info is not None and info.type == pb.FILE_TYPE_DIRECTORY:
             return info.path, name
         if info is not None and is_directory:
             raise _mismatch(f"{self._sandbox}:{path} is a file, but the source is a directory")
-        has_slash = any(it.endswith(("/", "/.")) for it in (path, target))
-        if info is None and not is_directory and has_slash:
+        if info is None and not is_directory and path.endswith(("/", "/.")):
             raise _mismatch(f"{self._sandbox}:{path}: no such directory")
+        target = path if info is None else info.path
         parent, new_name = posixpath.split(target.removesuffix("/.").rstrip("/"))
         return parent or ".", new_name

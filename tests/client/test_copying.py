@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from google.rpc import status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncFiles, AsyncPrism, ClientError, NotFoundError, UnreachableError
@@ -27,7 +26,6 @@ from prism_client.config import ClientConfig
 from prism_client.failures import node_unreachable
 from prism_client.sync.event_loop import run
 from prism_contract import limits
-from prism_contract.rpc.status import RemoteError
 from prism_formats.archive import portable
 from prism_formats.archive.entry import Entry, Kind, encode
 from prism_formats.archive.parts import Part
@@ -216,15 +214,3 @@ def test_a_copy_goes_through_a_relative_link_however_the_link_is_written(path: s
 
     paths = SandboxPaths(lambda result: result, Mock(call=stat), "web")
     assert paths.destination(path, "tool", is_directory=False) == ("/usr/bin", "tool")
-
-
-def test_a_copy_to_a_dangling_link_creates_its_target() -> None:
-    def stat(_method: object, request: pb.StatFileRequest) -> pb.FileInfo:
-        if request.path == "/etc/link":
-            return pb.FileInfo(path=request.path, type=pb.FILE_TYPE_SYMLINK, link_target="/srv/new")
-        missing = RemoteError(status_pb2.Status(message="no such file"))
-        missing.reason = "FILE_NOT_FOUND"
-        raise missing
-
-    paths = SandboxPaths(lambda result: result, Mock(call=stat), "web")
-    assert paths.destination("/etc/link", "tool", is_directory=False) == ("/srv", "new")
