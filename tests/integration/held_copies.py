@@ -10,8 +10,7 @@ from typing import Any
 from prism_agent.cluster import moves
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.content import store
-from prism_agent.data.snapshots import layers, saving
-from prism_agent.data.snapshots.transfer import receive_files
+from prism_agent.data.snapshots import layers, saving, transfer
 from prism_agent.data.workers.jobs import Descriptor
 from prism_agent.sandboxes.history import tracking
 from tests.rigs.agent.process import AgentProcess
@@ -58,12 +57,25 @@ def install() -> None:
         while hold.exists() and not stop.wait(0.01):
             pass
 
+    arriving_volumes: dict[Path, threading.Event] = {}
+    check_reserve = transfer.check_reserve
+
     def receive(
         fetcher: Any, index: Any, sources: Any, stop: threading.Event, *new: Any, **options: Any
     ) -> None:
-        is_volume = new[0].name.startswith("vol-")
-        options["on_progress"] = lambda *_: wait(stop) if is_volume else None
-        receive_files(fetcher, index, sources, stop, *new, **options)
+        if new[0].name.startswith("vol-"):
+            arriving_volumes[new[0].parent] = stop
+        try:
+            transfer.receive_files(fetcher, index, sources, stop, *new, **options)
+        finally:
+            arriving_volumes.pop(new[0].parent, None)
+
+    def after_part(directory: Path, done_bytes: int) -> None:
+        check_reserve(directory, done_bytes)
+        if stop := arriving_volumes.get(directory):
+            wait(stop)
+
+    transfer.check_reserve = after_part
 
     # These run in the agent, also if a worker reads the disk.
     class HeldAccess(saving.DiskAccess):
