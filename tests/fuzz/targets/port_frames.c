@@ -16,7 +16,7 @@
 #include "../../../prism_agent/guest/supervisor/src/state.h"
 #include "../input.h"
 
-enum { SOCKET_BYTES = 4096, FILES_MAX = 64, DATA_MAX = 255 * 128, LAST_ROUNDS = 20 };
+enum { SOCKET_BYTES = 4096, FILES_MAX = 64, DATA_MAX = 255 * 128, LAST_ROUNDS = 10000 };
 
 /* The other ends of a connection, and the bytes that passed through it, modulo 256. */
 static int agent, port;
@@ -114,12 +114,13 @@ static void read_at_agent(size_t size)
         }
 }
 
-static void handle_events(void)
+static bool handle_events(void)
 {
     struct epoll_event events[8];
     int count = epoll_wait(epoll_fd, events, 8, 0);
     for (int i = 0; i < count; i++)
         handle_forward_event((uint32_t)events[i].data.u64, events[i].events);
+    return count > 0;
 }
 
 static void take_step(struct input *input)
@@ -186,8 +187,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         take_step(&input);
     close_fd(&agent);
     close_fd(&port);
-    for (int i = 0; i < LAST_ROUNDS; i++)
-        handle_events();
+    /* Each frame that is still in a socket can take a round. */
+    for (int i = 0; i < LAST_ROUNDS && handle_events(); i++)
+        continue;
     if (count_files() != before)
         abort(); /* The forward has lost a descriptor, or never ends. */
     return 0;
