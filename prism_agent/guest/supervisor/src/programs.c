@@ -22,6 +22,17 @@
 #define DEV_ENTRIES_MAX 1024
 /* A message shows no more objects than this. */
 #define OBJECTS_MAX 16
+/* How many milliseconds a list waits in all for processes that are about to execute a program. */
+#define WAITS_MAX 1000
+/* A flag in /proc/PID/stat: the process has forked, but not executed a program. */
+#define PF_FORKNOEXEC 0x40
+
+struct process {
+    int parent, session;
+    ssize_t length;
+    char argv[LIST_ARGV_BYTES + 1];
+    bool is_starting; /* its arguments are probably not those of its program yet */
+};
 
 /* The names in /dev at the start of the sandbox, except for devices. Each stands between slashes. */
 static char first_names[4096] = "/";
@@ -134,28 +145,50 @@ void list_directory(const char *path)
     _exit(fflush(stdout) != 0 || !directory);
 }
 
+/* Returns false if the process has ended, or is no program of the sandbox but a copy of `own`. */
+static bool read_process(const char *pid, const struct process *own, struct process *process)
+{
+    char stat[512], *name, *end, state;
+    unsigned long flags, user_ticks, system_ticks;
+    /* Sessions up to 1 have the threads of the kernel, and the helpers of the supervisor. */
+    if (read_proc(pid, "stat", stat, sizeof stat) <= 0 || !(name = strchr(stat, '(')) ||
+        !(end = strrchr(name, ')')) ||
+        sscanf(end + 1, " %c %d %*d %d %*s %*s %lu %*s %*s %*s %*s %lu %lu", &state, &process->parent,
+               &process->session, &flags, &user_ticks, &system_ticks) != 6 ||
+        state == 'Z' || process->session <= 1)
+        return false;
+    /* As after `server &`, until the copy of the shell has had a CPU. */
+    process->is_starting =
+        flags & PF_FORKNOEXEC && (state == 'R' || state == 'D') && user_ticks + system_ticks <= 1;
+    process->length = read_proc(pid, "cmdline", process->argv, sizeof process->argv);
+    if (process->length <= 0) { /* it is in the middle of execve or exit */
+        process->is_starting = true;
+        process->length =
+            snprintf(process->argv, sizeof process->argv, "%.*s", (int)(end - name - 1) & 63, name + 1);
+    }
+    return process->length != own->length || memcmp(process->argv, own->argv, (size_t)own->length) != 0;
+}
+
 void list_processes(void)
 {
-    char own[LIST_ARGV_BYTES + 1], argv[sizeof own], stat[512];
-    ssize_t own_length = read_proc("self", "cmdline", own, sizeof own), total = 0;
+    struct process own, process;
+    ssize_t total = 0;
+    int waits = 0;
+    own.length = read_proc("self", "cmdline", own.argv, sizeof own.argv);
     find_objects(true);
     DIR *directory = opendir("/proc");
     for (struct dirent *entry; directory && total < LIST_BYTES_MAX && (entry = readdir(directory));) {
-        int pid = atoi(entry->d_name), parent, session;
-        char *name, *end, state;
-        /* Sessions up to 1 have the threads of the kernel, and the helpers of the supervisor. */
-        if (pid <= 1 || read_proc(entry->d_name, "stat", stat, sizeof stat) <= 0 ||
-            !(name = strchr(stat, '(')) || !(end = strrchr(name, ')')) ||
-            sscanf(end + 1, " %c %d %*d %d", &state, &parent, &session) != 3 || state == 'Z' || session <= 1)
+        int pid = atoi(entry->d_name);
+        bool found = pid > 1 && read_process(entry->d_name, &own, &process);
+        for (; found && process.is_starting && waits < WAITS_MAX; waits++) {
+            usleep(1000);
+            found = read_process(entry->d_name, &own, &process);
+        }
+        if (!found)
             continue;
-        ssize_t length = read_proc(entry->d_name, "cmdline", argv, sizeof argv);
-        if (length <= 0) /* it is executing a program right now */
-            length = snprintf(argv, sizeof argv, "%.*s", (int)(end - name - 1) & 63, name + 1);
-        if (length == own_length && memcmp(argv, own, (size_t)length) == 0)
-            continue;
-        total += printf("%d %d %d ", pid, parent, session) + 2 * length + 1;
-        for (ssize_t i = 0; i < length; i++)
-            printf("%02x", (unsigned char)argv[i]);
+        total += printf("%d %d %d ", pid, process.parent, process.session) + 2 * process.length + 1;
+        for (ssize_t i = 0; i < process.length; i++)
+            printf("%02x", (unsigned char)process.argv[i]);
         putchar('\n');
     }
     _exit(fflush(stdout) != 0 || !directory || total >= LIST_BYTES_MAX);

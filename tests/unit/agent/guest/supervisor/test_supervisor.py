@@ -85,6 +85,18 @@ if not os.fork():
     assert await supervised.client.find_ports() == [80, *range(8987, 8998)]
 
 
+async def test_a_list_waits_for_a_forked_shell_to_execute_its_program(
+    supervised: Supervised,
+) -> None:
+    script = "{ i=0; while [ $i -lt 1000 ]; do i=$((i + 1)); done; exec sleep 600; } >&- 2>&- &"
+    for number in range(1, 6):
+        await supervised.run(2 * number, ["sh", "-c", script])
+        ring = supervised.start(2 * number + 1, ["list"], protocol.EXEC_LIST)
+        await supervised.wait(2 * number + 1, State.DRAINED)
+        lines = [it for it in output_of(ring).decode().splitlines() if it[0].isdigit()]
+        assert [bytes.fromhex(it.split()[3]) for it in lines] == [b"sleep\x00600\x00"] * number
+
+
 async def test_orphans_of_double_forks_are_reaped(supervised: Supervised) -> None:
     script = "for i in $(seq 200); do (sh -c 'exit 3' &) ; done; sleep 0.3"
     await supervised.run(1, ["sh", "-c", script])
