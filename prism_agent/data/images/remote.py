@@ -3,7 +3,7 @@
 import contextlib
 import hashlib
 import logging
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from typing import Final, NamedTuple
 
 from prism_agent.data.chunks.blob import Blob
@@ -61,13 +61,14 @@ class RegistryReader:
         self._credentials = credentials
         self._registries = registries
 
-    def clients(self, name: OwnedName) -> Iterator[RegistryClient]:
-        """Yield a client for each mirror, and then one for the image's registry."""
+    def clients(self, name: OwnedName) -> list[RegistryClient]:
+        """Return a client for each mirror, and then one for the image's registry."""
         parsed = parse_image(name.name)
         mirrors = self._registries.registry.get(parsed.registry, RegistrySettings()).mirrors
-        for place in (*mirrors, parsed.registry):
+        clients: list[RegistryClient] = []
+        for place in (parsed.registry, *reversed(mirrors)):
             address, _, path = f"{place.rstrip('/')}/{parsed.repository}".partition("/")
-            yield RegistryClient(
+            client = RegistryClient(
                 address,
                 path,
                 self._credentials,
@@ -75,7 +76,10 @@ class RegistryReader:
                 owner=name.owner,
                 error_prefix=f"image {name}",
                 timeout_s=_IDLE_TIMEOUT_S,
+                fallback=clients[0] if clients else None,
             )
+            clients.insert(0, client)
+        return clients
 
     def find(self, name: OwnedName) -> RemoteImage:
         """Return the variant of an image for this machine.

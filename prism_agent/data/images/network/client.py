@@ -28,6 +28,7 @@ from prism_agent.data.images.errors import (
 )
 from prism_agent.data.images.manifests import MEDIA, Descriptor, digest_of
 from prism_agent.data.images.network.connector import Connector
+from prism_agent.data.images.network.retries import BusyError, Retries, parse_retry_after
 from prism_agent.data.images.registries import Registries, RegistrySettings, is_loopback
 from prism_contract.limits import MIB
 
@@ -50,8 +51,6 @@ _ACCEPTED_MANIFEST_TYPES: Final = (
     f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
 )
 _OCTET_STREAM: Final = "application/octet-stream"
-#: A download whose connection breaks gives up after this many failures.
-_ATTEMPTS: Final = 4
 #: The delay that an error suggests if its cause may be temporary.
 _RETRY_S: Final = 1.0
 #: CA certificates are reloaded after this time. A reload takes 30 ms.
@@ -73,6 +72,7 @@ class RegistryClient:
         project_only: Whether to use only the project's credentials.
         error_prefix: Prefix of error messages; empty means the name of the repository.
         timeout_s: Time without a response after which the registry counts as unreachable.
+        fallback: For a mirror, the next place. It continues a download that fails here.
     """
 
     def __init__(
@@ -86,7 +86,9 @@ class RegistryClient:
         project_only: bool = False,
         error_prefix: str = "",
         timeout_s: float = _TIMEOUT_S,
+        fallback: "RegistryClient | None" = None,
     ) -> None:
+        self.fallback = fallback
         self.name = f"{address}/{repository}"
         self._error_prefix = error_prefix or f"registry {self.name}"
         self._timeout_s = timeout_s
@@ -98,7 +100,7 @@ class RegistryClient:
         settings = registries.registry.get(address, RegistrySettings())
         self._may_use_http = settings.insecure or is_loopback(address)
         self._sockets = WeakSet[socket.socket]()
-        self._is_aborted = False
+        self._aborted = threading.Event()
         variables = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
         self._tls = _tls_context(
             settings.ca, self._may_use_http, variables, time.monotonic() // _CA_RELOAD_S
@@ -112,14 +114,16 @@ class RegistryClient:
 
     def abort(self) -> None:
         """Make all running and future requests fail. Thread-safe."""
-        self._is_aborted = True
+        self._aborted.set()
+        if self.fallback is not None:
+            self.fallback.abort()
         for each in tuple(self._sockets):
             with contextlib.suppress(OSError):
                 socket.socket.shutdown(each, socket.SHUT_RDWR)
 
     def _record_socket(self, connection: socket.socket) -> None:
         self._sockets.add(connection)
-        if self._is_aborted:
+        if self._aborted.is_set():
             raise ConnectionAbortedError(errno.ECONNABORTED, "it was cancelled")
 
     def has_blob(self, digest: str) -> bool:
@@ -172,7 +176,7 @@ class RegistryClient:
     def stream_blob(
         self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
     ) -> Generator[bytes, None, None]:
-        """Yield a blob, which the caller must verify. Resumes after a broken connection.
+        """Yield a blob, which the caller must verify. Resumes after a break or a stall.
 
         Args:
             blob: The blob.
@@ -181,18 +185,27 @@ class RegistryClient:
         Raises:
             ImageError: It is missing, or the registry cannot be used.
         """
-        done_bytes = failures = 0
-        while done_bytes < blob.size:
+        client = self
+        done_bytes = 0
+        retries = Retries()
+        while (start := done_bytes) < blob.size:
             try:
-                for data in self._read_from(blob, done_bytes):
+                for data in client._read_from(blob, start):
                     done_bytes += len(data)
                     on_progress(done_bytes)
                     yield data
-            except RegistryError as error:
-                failures += 1
-                if error.retry_after_s is None or failures == _ATTEMPTS or self._is_aborted:
+            except ImageError as error:
+                if done_bytes > start:
+                    retries = Retries()
+                elif client.fallback is not None:
+                    client = client.fallback
+                elif not client._pause(retries, error):
                     raise
-                time.sleep(error.retry_after_s * (failures - 1))
+
+    def _pause(self, retries: Retries, error: ImageError) -> bool:
+        """Wait for the next attempt of a read; return False if there is to be none."""
+        pause_s = None if self.fallback else retries.pause_after(error)
+        return pause_s is not None and not self._aborted.wait(pause_s)
 
     def _read_from(self, blob: Descriptor, start: int) -> Iterator[bytes]:
         headers = {"Range": f"bytes={start}-"} if start else {}
@@ -288,13 +301,19 @@ class RegistryClient:
             ImageError: The registry refuses the request, or cannot be reached.
         """
         headers = {"Content-Type": kind} if kind else {}
-        with self._open(method, path, data, headers) as response:
-            if response is None:
-                return None
-            body = _read(response, size_max + 1)
-            if len(body) > size_max:
-                raise self._error("its response is too large", ImageUnusableError)
-            return body, response.headers
+        retries = Retries()
+        while True:
+            try:
+                with self._open(method, path, data, headers) as response:
+                    if response is None:
+                        return None
+                    body = _read(response, size_max + 1)
+                    if len(body) > size_max:
+                        raise self._error("its response is too large", ImageUnusableError)
+                    return body, response.headers
+            except RegistryError as error:
+                if method not in ("GET", "HEAD") or not self._pause(retries, error):
+                    raise
 
     @contextlib.contextmanager
     def _open(
@@ -400,17 +419,17 @@ class RegistryClient:
                 "the registry does not allow this: change its settings", ImageDeniedError
             )
         if response.status_code == 429:
-            return RegistryError(
+            text = (
                 f"{self._error_prefix}: the registry limits the number of pulls: wait, or log in "
-                "with `prismctl image login`",
-                reason="REGISTRY_BUSY",
+                "with `prismctl image login`"
             )
+            return _busy(BusyError(text, reason="REGISTRY_BUSY"), response)
         # After a redirect, another server can have written the text. So the text is only logged.
         text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
         message = f"{self._error_prefix}: the registry responds with status {response.status_code}"
         if response.status_code >= 500:
-            return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
+            return _busy(BusyError(f"{message}: try again", retry_after_s=_RETRY_S), response)
         return ImageError(message)
 
     def _unreachable(self, cause: Exception) -> ImageError:
@@ -440,6 +459,12 @@ class RegistryClient:
 
     def _error(self, text: str, kind: type[ImageError]) -> ImageError:
         return kind(f"{self._error_prefix}: {text}")
+
+
+def _busy(error: BusyError, response: "Response") -> BusyError:
+    error.is_throttled = response.status_code == 429
+    error.asked_s = parse_retry_after(response.headers.get("Retry-After", ""))
+    return error
 
 
 def _read(response: "Response", size_max: int) -> bytes:

@@ -3,15 +3,18 @@
 import contextlib
 import gzip
 import hashlib
+import itertools
 import socket
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.manifests import Descriptor, digest_of
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.remote import RegistryReader
@@ -107,6 +110,81 @@ def test_a_manifest_must_have_the_digest_in_the_reference(algorithm: str) -> Non
             digest = f"{algorithm}:{hashlib.new(algorithm, data).hexdigest()}"
             with pytest.raises(ImageError, match=problem):
                 reader.find(OwnedName.parse(f"{registry.address}/app@{digest}"))
+
+
+_LAYER = bytes(range(256)) * 64
+_BLOB = Descriptor(digest_of(_LAYER), len(_LAYER))
+
+
+class _Layers(Internal):
+    def send_layer(self, size: int = len(_LAYER)) -> None:
+        start = int(self.headers.get("Range", "bytes=0-")[6:-1])
+        head = b"HTTP/1.1 206 OK\r\nContent-Length: %d\r\n\r\n" % (len(_LAYER) - start)
+        self.wfile.write(head + _LAYER[start : start + size])
+        self.close_connection = True
+
+
+@pytest.mark.parametrize(
+    ("status", "retry_after", "refusals", "shortest_s"),
+    [(429, "2", 6, 2), (429, "", 6, 0.25), (503, "nonsense", 3, 0.25)],
+)
+def test_reads_wait_for_a_busy_registry(
+    status: int, retry_after: str, refusals: int, shortest_s: float
+) -> None:
+    class Busy(_Layers):
+        def do_GET(self) -> None:
+            if next(requests) % (refusals + 1) < refusals:
+                self.answer(status, Retry_After=retry_after)
+            else:
+                self.send_layer()
+
+    requests = itertools.count()
+    with run_server(Busy) as registry:
+        client = client_of(registry)
+        with patch.object(vars(client)["_aborted"], "wait", return_value=False) as wait:
+            assert client.read_manifest_or_index("1") == _LAYER
+            assert b"".join(client.stream_blob(_BLOB)) == _LAYER
+    assert wait.call_count == 2 * refusals
+    assert min(it.args[0] for it in wait.call_args_list) >= shortest_s
+
+
+@pytest.mark.parametrize("retry_after", ["21600", "Fri, 01 Jan 2100 00:00:00 GMT"])
+def test_a_quota_of_pulls_fails_at_once(retry_after: str) -> None:
+    class Exhausted(Internal):
+        def do_GET(self) -> None:
+            requests.append(self.path)
+            self.answer(429, Retry_After=retry_after)
+
+    requests: list[str] = []
+    with run_server(Exhausted) as registry, pytest.raises(ImageError, match="limits the number"):
+        client_of(registry).read_manifest_or_index("1")
+    assert len(requests) == 1
+
+
+def test_a_download_goes_on_while_it_makes_progress_and_then_leaves_its_mirror() -> None:
+    class Mirror(_Layers):
+        def do_GET(self) -> None:
+            if next(requests) < 6:
+                self.send_layer(1000)
+            else:
+                self.answer(404)
+
+    class Registry(_Layers):
+        def do_GET(self) -> None:
+            ranges.append(self.headers["Range"])
+            self.send_layer()
+
+    requests = itertools.count()
+    ranges: list[str] = []
+    with run_server(Mirror) as mirror, run_server(Registry) as registry:
+        settings = {
+            registry.address: RegistrySettings(insecure=True, mirrors=(mirror.address,)),
+            mirror.address: RegistrySettings(insecure=True),
+        }
+        reader = RegistryReader(Credentials(None), Registries(registry=settings))
+        client = reader.clients(OwnedName.parse(f"{registry.address}/app:1"))[0]
+        assert b"".join(client.stream_blob(_BLOB)) == _LAYER
+    assert ranges == ["bytes=6000-"]
 
 
 def test_endless_redirects_end() -> None:
