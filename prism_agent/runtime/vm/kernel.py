@@ -12,8 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import zstandard
+
 from prism_agent.errors import StartError
 from prism_agent.runtime.vm.modules import write_modules_disk
+from prism_contract.limits import MIB
 
 #: Directories to search for kernels, in order. `deploy/fetch_vm_kernel.sh` fills the first one.
 _KERNEL_DIRECTORIES: Final = (Path("/usr/local/lib/prism/vm/boot"), Path("/boot"))
@@ -26,11 +29,15 @@ _DRIVERS: Final = (
 #: ext4 and EROFS request this module by an alias, which only `modprobe` can resolve.
 _CHECKSUM_MODULE: Final = "crc32c_generic"
 _DEPENDS: Final = re.compile(rb"\0depends=([\w,-]*)\0")
+#: The limit for a module whose packed file does not state its size.
+_MODULE_BYTES_MAX: Final = 64 * MIB
 _UNPACK: Final[dict[str, Callable[[bytes], bytes]]] = {
     ".ko": bytes,
     ".xz": lzma.decompress,
     ".gz": gzip.decompress,
+    ".zst": lambda data: zstandard.decompress(data, _MODULE_BYTES_MAX),
 }
+_DAMAGED: Final = (lzma.LZMAError, zlib.error, gzip.BadGzipFile, EOFError, zstandard.ZstdError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,12 +108,12 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
             continue
         if name not in files or files[name].suffix not in _UNPACK:
             raise StartError(
-                f"--vm-kernel: {path} has no module {name} that is plain, or packed with xz or "
-                "gzip: use Debian's linux-image-cloud-amd64"
+                f"--vm-kernel: {path} has no module {name} that is plain, or packed with xz, "
+                "zstd or gzip: use Debian's linux-image-cloud-amd64"
             )
         try:
             content = _UNPACK[files[name].suffix](files[name].read_bytes())
-        except (lzma.LZMAError, zlib.error, gzip.BadGzipFile, EOFError) as error:
+        except _DAMAGED as error:
             raise StartError(f"--vm-kernel: {files[name]} is damaged: {error}") from None
         dependencies = match[1].decode() if (match := _DEPENDS.search(content)) else ""
         modules[name] = Module(content, tuple(map(_name_of, filter(None, dependencies.split(",")))))

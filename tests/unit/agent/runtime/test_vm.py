@@ -19,6 +19,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import zstandard
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
@@ -107,7 +108,8 @@ def test_modules_of_a_kernel_come_after_those_that_they_need(tmp_path: Path) -> 
     (modules / "virtiofs.ko").write_bytes(b"\0depends=fuse,virtio-pci\0")
     with pytest.raises(StartError, match="has no module fuse"):
         load_kernel(kernel, tmp_path / "copy")
-    (modules / "fuse.ko").write_bytes(b"\0depends=\0")
+    packer = zstandard.ZstdCompressor(write_content_size=False)
+    (modules / "fuse.ko.zst").write_bytes(packer.compress(b"\0depends=\0"))
     assert list(load_kernel(kernel, tmp_path / "copy").modules_for(["ext4", "virtiofs"])) == [
         "fuse",
         "virtiofs",
@@ -324,7 +326,7 @@ async def test_a_resize_compares_the_limit_with_the_disk_that_the_guest_has(
         await runtime.resize(record, spec)
 
 
-@pytest.mark.parametrize("suffix", [".xz", ".gz"])
+@pytest.mark.parametrize("suffix", [".xz", ".gz", ".zst"])
 def test_a_damaged_module_is_named(tmp_path: Path, suffix: str) -> None:
     (kernel := tmp_path / "boot/vmlinuz-1.0").parent.mkdir()
     kernel.touch()
