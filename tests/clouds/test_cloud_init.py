@@ -39,6 +39,26 @@ with socket.create_server(("10.9.0.7", 7117)) as server:
         connection.sendall(b"healthy")
         print(client.recv(7).decode())
 """
+#: The agent's client of the object store asks a server that plays the metadata service.
+ASK_FOR_ROLE = """
+import http.server
+import threading
+
+from prism_agent.data.object_store.bucket import Bucket, Location
+
+
+class Metadata(http.server.BaseHTTPRequestHandler):
+    def log_message(self, *_):
+        print(self.path)
+
+    def do_GET(self):
+        self.send_error(404)
+
+
+server = http.server.HTTPServer(("10.9.0.7", 80), Metadata)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+Bucket(Location("bucket", "http://127.0.0.1:9"))
+"""
 
 
 def run(script: str) -> list[str]:
@@ -69,6 +89,16 @@ def test_the_metadata_is_closed_except_for_names(content: dict[str, list], tmp_p
         "10.9.0.7 80",
         "healthy",
     ]
+
+
+def test_the_agent_gets_through_to_the_role(content: dict[str, list], tmp_path: Path) -> None:
+    files = {each["path"]: each["content"] for each in content["write_files"]}
+    rules = tmp_path / "rules"
+    rules.write_text(files["/etc/prism/metadata.nft"].replace("169.254.169.254", "10.9.0.7"))
+    (program := tmp_path / "ask.py").write_text(ASK_FOR_ROLE)
+    variables = "AWS_EC2_METADATA_SERVICE_ENDPOINT=http://10.9.0.7 PYTHONPATH=${PYTHONPATH-}"
+    requests = run(f"nft -f {rules}\nenv -i {variables} {sys.executable} {program}")
+    assert "/latest/api/token" in requests
 
 
 def test_agents_advertise_the_address_of_the_machine(

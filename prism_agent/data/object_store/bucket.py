@@ -4,7 +4,9 @@ import base64
 import contextlib
 import hashlib
 import re
+import socket
 import sys
+import threading
 import time
 import urllib.parse
 from collections.abc import Iterator
@@ -13,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, StartupError, WrongStateError
 from prism_contract.limits import KIB
+from prism_daemon_base.machine_role import ROLE_MARK
 
 #: Short, because programs wait for reads.
 _READ_TIMEOUT_S: Final = 5.0
@@ -110,7 +113,7 @@ class Bucket:
             OSError,
         )
 
-        def client(timeout_s: float, attempts: int) -> Any:
+        def client(session: Any, timeout_s: float, attempts: int) -> Any:
             settings = config.Config(
                 connect_timeout=_READ_TIMEOUT_S,
                 read_timeout=timeout_s,
@@ -124,10 +127,20 @@ class Bucket:
             )
             return session.client("s3", endpoint_url=location.endpoint or None, config=settings)
 
-        try:
+        def connect() -> None:
             session = boto3.Session()
-            self._reader = client(_READ_TIMEOUT_S, _READ_ATTEMPTS)
-            self._writer = client(_WRITE_TIMEOUT_S, _WRITE_ATTEMPTS)
+            _mark_requests_for_role(session)
+            has_credentials = session.get_credentials() is not None
+            self._reader = client(session, _READ_TIMEOUT_S, _READ_ATTEMPTS)
+            self._writer = client(session, _WRITE_TIMEOUT_S, _WRITE_ATTEMPTS)
+            self._has_credentials = has_credentials
+
+        self._connect = connect
+        self._connect_lock = threading.Lock()
+        #: The monotonic time before which nobody searches for credentials again.
+        self._next_search_s = 0.0
+        try:
+            connect()
         except (exceptions.BotoCoreError, ValueError) as error:
             raise StartupError(f"--object-store: {error}") from None
 
@@ -169,16 +182,30 @@ class Bucket:
     def remove(self, key: str) -> None:
         """Remove an object, if there is one."""
         with self._translating_errors():
-            self._writer.delete_object(Bucket=self._bucket, Key=self._prefix + key)
+            try:
+                self._writer.delete_object(Bucket=self._bucket, Key=self._prefix + key)
+            except self._errors as error:
+                # S3 answers 204 for a missing object, but Google Cloud Storage answers 404.
+                if _code_of(error) != "NoSuchKey":
+                    raise
+
+    def _search_credentials(self) -> None:
+        """Replace clients without credentials. A client of boto3 searches only when it is made."""
+        with self._connect_lock:
+            if not self._has_credentials and time.monotonic() >= self._next_search_s:
+                try:
+                    self._connect()
+                finally:
+                    self._next_search_s = time.monotonic() + _RETRY_S
 
     @contextlib.contextmanager
     def _translating_errors(self) -> Iterator[None]:
         try:
+            self._search_credentials()
             yield
         except self._errors as error:
             # Tenants see the message, so it has neither an address nor the id of a key.
-            answer = getattr(error, "response", None)
-            code = answer.get("Error", {}).get("Code") if isinstance(answer, dict) else None
+            code = _code_of(error)
             text = f"it answers {code}" if code else f"it cannot be used ({type(error).__name__})"
             retry_after_s = _RETRY_S if self._is_outage(error) else None
             raise ObjectStoreError(text[:200], retry_after_s=retry_after_s) from error
@@ -190,3 +217,17 @@ class Bucket:
             return isinstance(error, self._broken_connections)
         status = answer.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         return status in _TEMPORARY_STATUSES
+
+
+def _mark_requests_for_role(session: Any) -> None:
+    """Let a session of boto3 pass the firewall of a node group. It has no setting for that."""
+    option = (socket.SOL_SOCKET, socket.SO_MARK, ROLE_MARK)
+    with contextlib.suppress(PermissionError), socket.socket() as trial:
+        trial.setsockopt(*option)
+        role = session._session.get_component("credential_provider").get_provider("iam-role")
+        role._role_fetcher._session._socket_options.append(option)
+
+
+def _code_of(error: Exception) -> str | None:
+    answer = getattr(error, "response", None)
+    return answer.get("Error", {}).get("Code") if isinstance(answer, dict) else None

@@ -3,13 +3,15 @@
 Sandboxes must not read the metadata of their machine, because the first key of the agent can be
 there. Their connections come from sockets of the machine itself. So before each start of the agent,
 a firewall rule blocks all new connections to the metadata service, including those of the cloud's
-own programs on the machine. DNS (port 53) stays open, because two clouds have their DNS server at
-these addresses. cloud-init reads the metadata, and tells Azure that the machine is ready, before
-the agent starts.
+own programs on the machine. Only the agent's requests for the machine's role pass, by their mark.
+DNS (port 53) stays open, because two clouds have their DNS server at these addresses. cloud-init
+reads the metadata, and tells Azure that the machine is ready, before the agent starts.
 """
 
 import json
 from typing import Any, Final
+
+from prism_daemon_base.machine_role import ROLE_MARK
 
 _SETTINGS: Final = "/etc/prism/prism-agent.env"
 _FIREWALL: Final = "/etc/prism/metadata.nft"
@@ -23,11 +25,12 @@ table inet prism-metadata {
     chain new { tcp dport != 53 tcp flags & (syn | ack) == syn reject with tcp reset; }
     chain output {
         type filter hook output priority filter
+        meta mark MARK accept
         ip daddr { 169.254.169.254, 168.63.129.16 } jump new
         ip6 daddr { fd00:ec2::254, fd20:ce::254 } jump new
     }
 }
-"""
+""".replace("MARK", str(ROLE_MARK))
 _LOAD_FIREWALL: Final = f"[Service]\nExecStartPre=+/usr/sbin/nft -f {_FIREWALL}\n"
 #: The address of the network device that leads to the metadata, which is the first one.
 _ADDRESS: Final = "$(ip route get 169.254.169.254 | sed -n 's/.* src \\([0-9.]*\\).*/\\1/p')"

@@ -1,5 +1,6 @@
 """Folders in a real S3 server."""
 
+import os
 import random
 import threading
 import time
@@ -7,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from botocore.stub import Stubber
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.chunks.disks import DiskBlob, receive_disk
@@ -54,6 +56,29 @@ def test_the_store_is_reached_through_the_proxy_of_the_node(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     assert store.bucket().read("key", 4) == b"data"
+
+
+def test_credentials_can_come_after_the_start(
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as without:
+        without.delenv("AWS_ACCESS_KEY_ID")
+        without.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"):
+            without.setenv(name, os.devnull)
+        bucket = Bucket(parse_location(store.url, "url"))
+    bucket.write("key", b"data")
+    assert bucket.read("key", 4) == b"data"
+
+
+def test_a_store_may_say_that_an_object_to_remove_is_missing(store: ObjectStore) -> None:
+    bucket = store.bucket()
+    with Stubber(vars(bucket)["_writer"]) as answers:
+        for code in ("NoSuchKey", "NoSuchBucket"):
+            answers.add_client_error("delete_object", code, http_status_code=404)
+        bucket.remove("key")
+        with pytest.raises(ObjectStoreError, match="NoSuchBucket"):
+            bucket.remove("key")
 
 
 def test_a_second_copy_sends_only_what_has_changed(store: ObjectStore, tmp_path: Path) -> None:
