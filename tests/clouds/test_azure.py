@@ -148,6 +148,15 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: Azure) -> None:
     check_user_data(base64.b64decode(system["customData"]).decode(), "tls-1", "westeurope-2")
 
 
+def test_an_image_that_needs_trusted_launch_names_the_option(cloud: Azure) -> None:
+    succeed("start", "cpu-1", options={**OPTIONS, "trusted_launch": "true"})
+    profile = cloud.machines["cpu-1"]["properties"]["securityProfile"]
+    assert profile["securityType"] == "TrustedLaunch"
+    text = "The gallery image only supports creation of VMs with 'TrustedLaunch' security type."
+    cloud.refusal = error(400, "BadRequest", text)
+    assert fail("start", "cpu-2").endswith("`trusted_launch=true`")
+
+
 def test_machines_without_capacity_are_removed(cloud: Azure) -> None:
     cloud.delay = 1
     cloud.late_error = {"code": "ProvisioningState/failed/AllocationFailed"}

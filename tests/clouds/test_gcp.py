@@ -34,8 +34,10 @@ class ComputeEngine(Service):
 
     def __init__(self) -> None:
         self.machines: dict[str, dict[str, Any]] = {}
-        self.templates = {
-            "gpus": {"machineType": "zones/europe-west4-a/machineTypes/g2-standard-8"}
+        self.templates: dict[str, dict[str, Any]] = {
+            "projects/sandboxes-1/global/instanceTemplates/gpus": {
+                "machineType": "zones/europe-west4-a/machineTypes/g2-standard-8"
+            }
         }
         self.token = "token"
         #: The answer to each start, or the error with which each one ends later.
@@ -49,6 +51,8 @@ class ComputeEngine(Service):
         if request.headers["Authorization"] != "Bearer token":
             return error(401, "authError", "Request had invalid authentication credentials.")
         path = request.path.removeprefix("/compute/v1/")
+        if path in self.templates:
+            return Answer(200, {"properties": self.templates[path]})
         if not path.startswith(f"{ZONE}/"):
             return error(404, "notFound", f"The resource '{path}' was not found")
         match request.method, path.removeprefix(f"{ZONE}/").split("/"):
@@ -103,8 +107,7 @@ class ComputeEngine(Service):
     def _insert(self, request: Request) -> Answer:
         content = request.content
         if template := request.parameters.get("sourceInstanceTemplate"):
-            name = template.removeprefix("global/instanceTemplates/")
-            content = {**self.templates[name], **content}
+            content = {**self.templates[template], **content}
         name = content["name"]
         if self.refusal:
             return self.refusal
@@ -178,6 +181,37 @@ def test_a_template_can_have_the_type_and_the_image(cloud: ComputeEngine) -> Non
     succeed("start", "gpu-1", group="gpu", options={**options, "template": "gpus"})
     assert cloud.machines["gpu-1"]["machineType"].endswith("/g2-standard-8")
     assert "disks" not in cloud.machines["gpu-1"]
+
+
+def test_a_machine_keeps_what_the_options_do_not_replace_in_its_template(
+    cloud: ComputeEngine,
+) -> None:
+    path = "regions/europe-west4/instanceTemplates/large"
+    key = {"key": "block-project-ssh-keys", "value": "true"}
+    template = cloud.templates[f"projects/sandboxes-1/{path}"] = {
+        "disks": [
+            {"boot": True, "initializeParams": {"sourceImage": "old", "diskSizeGb": "500"}},
+            {"type": "SCRATCH", "initializeParams": {"diskType": "local-ssd"}},
+        ],
+        "labels": {"team": "ml"},
+        "metadata": {"items": [key]},
+        "networkInterfaces": [{"network": "global/networks/old", "nicType": "GVNIC"}],
+    }
+    options = {**OPTIONS, "template": path, "subnet": "nodes"}
+    succeed("start", "cpu-1", options=options)
+    machine = cloud.machines["cpu-1"]
+    assert [each["initializeParams"] for each in machine["disks"]] == [
+        {"sourceImage": "global/images/node", "diskSizeGb": "500"},
+        {"diskType": "zones/europe-west4-a/diskTypes/local-ssd"},
+    ]
+    assert machine["labels"].keys() == {"team", "prism-cluster", "prism-group"}
+    assert [each["key"] for each in machine["metadata"]["items"]] == [key["key"], "user-data"]
+    assert machine["networkInterfaces"] == [
+        {"nicType": "GVNIC", "subnetwork": "regions/europe-west4/subnetworks/nodes"}
+    ]
+    template["metadata"] = {"items": [{"key": "user-data", "value": "#cloud-config"}]}
+    assert "`startup-script`" in fail("start", "cpu-2", options=options)
+    assert "must be a name, or" in fail("start", "cpu-2", options={**options, "template": "../a"})
 
 
 def test_refused_starts_end_with_one_sentence(cloud: ComputeEngine) -> None:

@@ -14,8 +14,9 @@ def check_options(options: Mapping[str, str], known: Sequence[str], needed: Sequ
         raise SystemExit(f"there is no option `{unknown[0]}`: use {', '.join(known)}")
     if missing := [key for key in needed if not options.get(key)]:
         raise SystemExit(f"the option `{missing[0]}` is missing")
-    if options.get("spot", "true") not in ("true", "false"):
-        raise SystemExit("the option `spot` must be true or false")
+    for key in ("spot", "trusted_launch"):
+        if options.get(key, "true") not in ("true", "false"):
+            raise SystemExit(f"the option `{key}` must be true or false")
 
 
 def name_option(options: Mapping[str, str], key: str) -> str:

@@ -1,8 +1,8 @@
 """Runs nodes on Azure. Needs azure-identity, and finds credentials in that library's usual way.
 
 Options: `subscription`, `resource_group`, `location`, `size`, `image` and `subnet` are needed;
-`disk`, the size of the disk in GB, `zone`, such as 1, and `spot=true`. The image has the Debian
-package, and its settings.
+`disk`, the size of the disk in GB, `zone`, such as 1, `spot=true`, and `trusted_launch=true`. The
+image has the Debian package, and its settings.
 
 Azure deletes a spot machine when it reclaims it. Deleting any machine also deletes its disk and its
 network interface.
@@ -28,7 +28,7 @@ from prism_control.scaling.clouds.options import check_options, name_option
 from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
 
 _NEEDED: Final = ("subscription", "resource_group", "location", "size", "image", "subnet")
-_OPTIONS: Final = (*_NEEDED, "disk", "spot", "zone")
+_OPTIONS: Final = (*_NEEDED, "disk", "spot", "zone", "trusted_launch")
 _ADDRESS: Final = "https://management.azure.com"
 _VERSION: Final = {"api-version": "2024-07-01"}
 _NETWORK_VERSION: Final = "2022-11-01"
@@ -152,6 +152,9 @@ class _ResourceGroup:
             # -1: pay up to the price of a regular machine.
             price = {"maxPrice": -1}
             properties |= {"priority": "Spot", "evictionPolicy": "Delete", "billingProfile": price}
+        if options.get("trusted_launch") == "true":
+            uefi = {"secureBootEnabled": True, "vTpmEnabled": True}
+            properties["securityProfile"] = {"securityType": "TrustedLaunch", "uefiSettings": uefi}
         return properties
 
     def _wait_for_start(self, pool: ThreadPoolExecutor, names: list[str]) -> None:
@@ -207,6 +210,8 @@ def _explain(error: RefusedError) -> str:
         return "Azure has no free machine of this size in this location now"
     if match := re.search(r"exceeding approved (.+?) quota", error.message):
         return f"this subscription has reached its quota {match[1]}: ask Azure for a higher one"
+    if "only supports creation" in error.message and "'TrustedLaunch'" in error.message:
+        return "this image needs Trusted Launch: give the group the option `trusted_launch=true`"
     # The last action is the one that is missing.
     if error.status == 403 and (match := re.search(r".*perform action '([^']+)'", error.message)):
         return f"the credentials of this control node do not allow {match[1]}"

@@ -1,12 +1,13 @@
 """Runs nodes on Google Compute Engine. Needs google-auth, and finds credentials in the usual way.
 
 Options: `project`, `zone`, `type` and `image` are needed; `subnet`, and `spot=true`. `template` is
-the name of an instance template for everything else, such as disks and GPUs; it may also have the
-type and the image. The image has the Debian package, and its settings.
+the name or path of an instance template for everything else, such as disks and GPUs; it may also
+have the type and the image. The image has the Debian package, and its settings.
 
 Google deletes a spot machine when it reclaims it. Deleting any machine also deletes its disks.
 """
 
+import copy
 import json
 import os
 import re
@@ -32,6 +33,11 @@ _STARTS_MAX: Final = 100
 _PARALLEL_CALLS: Final = 8
 #: Google accepts starts for which it has no machine, and refuses them after some seconds.
 _START_WAIT_S: Final = 30.0
+_TEMPLATE: Final = re.compile(
+    r"(?:(?:projects/(?P<project>\w[\w.:-]*)/)?(?P<place>global|regions/[\w-]+)/instanceTemplates/)?"
+    r"(?P<name>[\w-]+)",
+    re.ASCII,
+)
 _LEAVING: Final = ("PENDING_STOP", "STOPPING", "DEPROVISIONING")
 
 
@@ -68,23 +74,44 @@ class _Zone:
         """Start the machines that are missing. Google refuses a second one with the same name."""
         existing = set(self.existing())
         missing = [name for name in self._given["names"] if name not in existing][:_STARTS_MAX]
+        path = self._template_path()
+        template = self._api.call("GET", path)["properties"] if path and missing else {}
         with ThreadPoolExecutor(_PARALLEL_CALLS) as pool:
             # The first failure cancels the calls that have not begun.
-            operations = [each for each in pool.map(self._insert, missing) if each]
-        self._wait_for_start(operations)
+            operations = list(pool.map(lambda name: self._insert(name, template), missing))
+        self._wait_for_start([each for each in operations if each])
 
-    def _insert(self, name: str) -> str | None:
-        """Start a machine. Return the operation; None if the machine exists."""
-        template = self._options.get("template")
-        parameters = (
-            {"sourceInstanceTemplate": f"global/instanceTemplates/{template}"} if template else {}
-        )
+    def _template_path(self) -> str:
+        """Return the path of the template in the API; empty if there is none."""
+        if "template" not in self._options:
+            return ""
+        if not (match := _TEMPLATE.fullmatch(self._options["template"])):
+            raise SystemExit(
+                "the option `template` must be a name, or a path such as "
+                "regions/REGION/instanceTemplates/NAME"
+            )
+        project = match["project"] or self._options["project"]
+        return f"projects/{project}/{match['place'] or 'global'}/instanceTemplates/{match['name']}"
+
+    def _insert(self, name: str, template: dict[str, Any]) -> str | None:
+        """Start a machine. Return the operation; None if the machine exists.
+
+        A list or map in the request replaces that of the template, so it repeats their entries.
+        """
+        path = self._template_path()
+        parameters = {"sourceInstanceTemplate": path} if path else {}
+        items = template.get("metadata", {}).get("items", [])
+        if any(each["key"] == "user-data" for each in items):
+            raise SystemExit(
+                "the template has the metadata `user-data`, which Prism needs for the agent's "
+                "settings: move its content to `startup-script`, or into the image"
+            )
         settings = user_data(self._given, name, name_option(self._options, "zone"))
         content = {
             "name": name,
-            "labels": self._labels,
-            "metadata": {"items": [{"key": "user-data", "value": settings}]},
-            **self._placement(),
+            "labels": template.get("labels", {}) | self._labels,
+            "metadata": {"items": [*items, {"key": "user-data", "value": settings}]},
+            **self._placement(template),
         }
         try:
             answer = self._api.call("POST", f"{self._path}/instances", parameters, content)
@@ -94,22 +121,21 @@ class _Zone:
             return None
         return str(answer["name"])
 
-    def _placement(self) -> dict[str, Any]:
+    def _placement(self, template: dict[str, Any]) -> dict[str, Any]:
         """Return the fields that a template may have instead."""
         options = self._options
         fields: dict[str, Any] = {}
         if "type" in options:
             fields["machineType"] = f"zones/{options['zone']}/machineTypes/{options['type']}"
         if "image" in options:
-            image = options["image"]
-            source = image if "/" in image else f"global/images/{image}"
-            disk = {"boot": True, "autoDelete": True, "initializeParams": {"sourceImage": source}}
-            fields["disks"] = [disk]
+            fields["disks"] = self._disks(template.get("disks", []))
         if "subnet" in options:
             subnet = options["subnet"]
             region = options["zone"].rpartition("-")[0]
             path = subnet if "/" in subnet else f"regions/{region}/subnetworks/{subnet}"
-            fields["networkInterfaces"] = [{"subnetwork": path}]
+            first, *others = template.get("networkInterfaces") or [{}]
+            kept = {key: each for key, each in first.items() if key != "network"}
+            fields["networkInterfaces"] = [{**kept, "subnetwork": path}, *others]
         elif "template" not in options:
             fields["networkInterfaces"] = [{"network": "global/networks/default"}]
         if options.get("spot") == "true":
@@ -118,6 +144,24 @@ class _Zone:
                 "instanceTerminationAction": "DELETE",
             }
         return fields
+
+    def _disks(self, of_template: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the disks of a template, with the option `image` on the boot disk."""
+        disks = copy.deepcopy(of_template)
+        if not any(each.get("boot") for each in disks):
+            disks.insert(0, {"boot": True, "autoDelete": True})
+        for disk in disks:
+            parameters = disk.get("initializeParams", {})
+            if disk.get("boot"):
+                image = self._options["image"]
+                disk.pop("source", None)
+                parameters.pop("sourceSnapshot", None)
+                parameters["sourceImage"] = image if "/" in image else f"global/images/{image}"
+                disk["initializeParams"] = parameters
+            # A template has the name of a type, but a machine needs its path.
+            if "/" not in (kind := parameters.get("diskType", "/")):
+                parameters["diskType"] = f"zones/{self._options['zone']}/diskTypes/{kind}"
+        return disks
 
     def _wait_for_start(self, operations: list[str]) -> None:
         """Wait a limited time until the machines have started.
