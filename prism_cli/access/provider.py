@@ -22,6 +22,8 @@ from prism_contract.addresses import Address
 _WAIT_S: Final = 300.0
 #: Browsers open connections in advance, and send nothing on them.
 _REQUEST_TIMEOUT_S: Final = 5.0
+#: What the answer `slow_down` adds to the interval of the polls (RFC 8628, section 3.5).
+_SLOW_DOWN_S: Final = 5
 _PAGE: Final = """<!doctype html><meta charset="utf-8"><title>Prism</title>
 <p style="font: 1.1em sans-serif; margin: 4em">Close this window, and continue in the terminal.
 """
@@ -121,5 +123,5 @@ def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
         finished = client.run(finish_login, request)
         if finished.HasField("token"):
             return finished
-        delay_s = max(delay_s, finished.retry_delay.seconds)
+        delay_s = max(delay_s + _SLOW_DOWN_S * finished.slow_down, finished.retry_delay.seconds)
     raise CliError("the code has expired: run `prismctl login` again")

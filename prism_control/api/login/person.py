@@ -61,7 +61,16 @@ class Person:
 
 
 def identify(config: LoginConfig, claims: Claims) -> Person:
-    """Return the person whom claims describe. The claims must be verified already."""
+    """Return the person whom claims describe. The claims must be verified already.
+
+    Raises:
+        PermissionDeniedError: The claims lack the person's name, or Entra has left out the groups.
+    """
+    if _find(f"_claim_names.{config.roles_claim}", claims) and not has_roles_claim(config, claims):
+        raise PermissionDeniedError(
+            f"{config.name} has left out your groups, as Microsoft Entra does above 200: ask its "
+            'administrator to send only the "Groups assigned to the application"'
+        )
     values = _values(config.roles_claim, claims)
     roles: dict[str, Role] = {}
     for project, groups in config.projects.items():

@@ -6,9 +6,10 @@ the responses.
 
 import asyncio
 import json
+import secrets
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ import httpx2
 from authlib.integrations.base_client import OAuthError
 from authlib.integrations.httpx_client import AsyncOAuth2Client
 from authlib.oauth2.rfc6749.parameters import prepare_grant_uri
+from authlib.oauth2.rfc7636 import create_s256_code_challenge
 
 from prism_contract.errors import (
     IdentityProviderError,
@@ -38,20 +40,25 @@ _DISCOVERY_VALID_S: Final = 3600
 _SECRET_LENGTH_MAX: Final = 4096
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 #: Answers that mean: the person has not entered the code yet (RFC 8628, section 3.5).
-#: The values say after how many seconds the provider can be asked again.
-_PENDING: Final = {"authorization_pending": 5, "slow_down": 10}
+_PENDING: Final = ("authorization_pending", "slow_down")
+#: Separates a device code from its code verifier. The client keeps both, so no control node must.
+_WITH_VERIFIER: Final = " code_verifier="
+#: The ways to send the client's secret, the default of OpenID Connect first.
+_SECRET_METHODS: Final = ("client_secret_basic", "client_secret_post")
+#: Microsoft Entra refuses a secret with this code if the redirect URI is that of a desktop program.
+_PUBLIC_CLIENT_CODE: Final = "AADSTS700025"
 
 
 class PendingError(Exception):
     """The person has not entered the code yet.
 
     Args:
-        delay_s: How long to wait before the next poll.
+        slow_down: Whether the provider wants a longer interval between the polls.
     """
 
-    def __init__(self, delay_s: int) -> None:
+    def __init__(self, slow_down: bool) -> None:
         super().__init__()
-        self.delay_s = delay_s
+        self.slow_down = slow_down
 
 
 class _Client(AsyncOAuth2Client):
@@ -136,13 +143,28 @@ class Provider:
                 )
             url = await self._endpoint("device_authorization_endpoint")
             form = {"scope": " ".join(self.config.scopes)}
-            async with self._client() as client:  # Authlib has no method for this request
+
+            async def ask(client: _Client) -> dict[str, Any]:  # Authlib has no method for this
                 auth: Any = client.client_auth(client.token_endpoint_auth_method)
-                answer: dict[str, Any] = (await client.post(url, data=form, auth=auth)).json()
+                return dict((await client.post(url, data=form, auth=auth)).json())
+
+            suffix = ""
+            try:
+                answer = await self._as_client(ask)
+            except OAuthError as error:
+                # PKCE is not part of RFC 8628, but Keycloak can demand it.
+                if "code_challenge" not in str(error.description):
+                    raise
+                verifier = secrets.token_urlsafe(48)
+                suffix = _WITH_VERIFIER + verifier
+                form["code_challenge"] = create_s256_code_challenge(verifier)
+                form["code_challenge_method"] = "S256"
+                answer = await self._as_client(ask)
+        answer.setdefault("verification_uri", answer.get("verification_url"))  # Google's name
         required_fields = ("device_code", "user_code", "verification_uri")
         if any(not isinstance(answer.get(name), str) for name in required_fields):
             raise self._provider_error("its device authorization response is incomplete")
-        return answer
+        return answer | {"device_code": answer["device_code"] + suffix}
 
     async def redeem_code(
         self, code: str, code_verifier: str, redirect_uri: str, nonce: str
@@ -167,7 +189,9 @@ class Provider:
             PendingError: They have not done so yet.
             UnauthenticatedError: They have refused, or the code has expired.
         """
-        return await self._redeem({"grant_type": _DEVICE_GRANT, "device_code": device_code}, None)
+        code, _, verifier = device_code.partition(_WITH_VERIFIER)
+        form = {"grant_type": _DEVICE_GRANT, "device_code": code}
+        return await self._redeem(form | ({"code_verifier": verifier} if verifier else {}), None)
 
     async def refresh(self, refresh_token: str) -> tuple[dict[str, Any], str]:
         """Return the current claims of a person who has logged in before, and a refresh token.
@@ -182,29 +206,49 @@ class Provider:
     async def _redeem(self, form: dict[str, Any], nonce: str | None) -> tuple[dict[str, Any], str]:
         async with self._provider_call():
             url = await self._endpoint("token_endpoint")
-            async with self._client() as client:
-                token = await client.fetch_token(url, **form)
+            token = await self._as_client(lambda client: client.fetch_token(url, **form))
+            has_user_info = (
+                "access_token" in token and "userinfo_endpoint" in self._discovery_document
+            )
+            claims: dict[str, Any] = {}
+            # The answer to a refresh need not have an ID token (OpenID Connect Core, 12.2).
+            if "id_token" in token or form["grant_type"] != "refresh_token" or not has_user_info:
                 claims = await verify(token.get("id_token"), self._keys, self.config, nonce)
-                # Several providers have groups only in UserInfo, to keep the ID token small.
-                has_user_info = (
-                    "access_token" in token and "userinfo_endpoint" in self._discovery_document
-                )
-                if has_user_info and not has_roles_claim(self.config, claims):
-                    url = await self._endpoint("userinfo_endpoint")
+            # Several providers have groups only in UserInfo, to keep the ID token small.
+            if has_user_info and not has_roles_claim(self.config, claims):
+                url = await self._endpoint("userinfo_endpoint")
+                async with _Client(token=token, verify=self._tls, timeout=_TIMEOUT_S) as client:
                     user_info = (await client.get(url, auth=client.token_auth)).json()
-                    if user_info.get("sub") != claims["sub"]:
-                        raise self._provider_error("its UserInfo response is for another user")
-                    claims = {**user_info, **claims}
+                subject = user_info.get("sub")
+                if not isinstance(subject, str) or claims.get("sub", subject) != subject:
+                    raise self._provider_error("its UserInfo response is for another user")
+                claims = {**user_info, **claims}
         refresh_token = token.get("refresh_token")
         return claims, refresh_token if isinstance(refresh_token, str) else ""
 
-    def _client(self) -> _Client:
-        """Return a client for one person. Logins are rare, so connections are not pooled."""
+    async def _as_client(
+        self, send: Callable[[_Client], Awaitable[dict[str, Any]]]
+    ) -> dict[str, Any]:
+        """Send a request that authenticates Prism. Logins are rare, so connections are not pooled.
+
+        A provider may accept only the method that was registered for the client, and its discovery
+        document does not say which one that is.
+        """
         secret = self._read_secret()
-        methods = self._discovery_document.get("token_endpoint_auth_methods_supported")
-        in_form = secret and isinstance(methods, list) and "client_secret_post" in methods
-        method = "client_secret_post" if in_form else None
-        return _Client(self.config.client_id, secret, method, verify=self._tls, timeout=_TIMEOUT_S)
+        supported = self._discovery_document.get("token_endpoint_auth_methods_supported")
+        known = [it for it in _SECRET_METHODS if isinstance(supported, list) and it in supported]
+        methods = (known or [_SECRET_METHODS[0]]) if secret else ["none"]
+        options: dict[str, Any] = {"verify": self._tls, "timeout": _TIMEOUT_S}
+        while True:
+            method = methods.pop(0)
+            try:
+                async with _Client(self.config.client_id, secret, method, **options) as client:
+                    return await send(client)
+            except OAuthError as error:
+                if method != "none" and _PUBLIC_CLIENT_CODE in str(error.description):
+                    methods = ["none"]
+                elif not methods or error.error not in ("invalid_client", "unauthorized_client"):
+                    raise
 
     def _read_secret(self) -> str:
         path = self.config.client_secret_file
@@ -268,7 +312,7 @@ class Provider:
                 raise self._provider_error(f"no answer within {_TIMEOUT_S:g} s") from None
             except OAuthError as error:
                 if error.error in _PENDING:
-                    raise PendingError(_PENDING[error.error]) from None
+                    raise PendingError(error.error == "slow_down") from None
                 reason = str(error.description or error.error)[:300]
                 text = f"{self.config.name} refuses the login: {reason}"
                 raise UnauthenticatedError(text) from None

@@ -109,8 +109,8 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         try:
             claims, refresh_token = await _redeem(provider, request)
         except PendingError as pending:
-            response = pb.FinishLoginResponse()
-            response.retry_delay.seconds = pending.delay_s
+            response = pb.FinishLoginResponse(slow_down=pending.slow_down)
+            response.retry_delay.seconds = _INTERVAL_S * (2 if pending.slow_down else 1)
             return response
         machine = self._api.machine()
         person = identify(provider.config, claims)

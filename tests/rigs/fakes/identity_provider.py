@@ -93,7 +93,10 @@ class IdentityProvider(ThreadingHTTPServer):
                 "issuer": self.issuer,
                 "jwks_uri": f"{self.issuer}/keys",
                 **endpoints,
-                "token_endpoint_auth_methods_supported": [self.auth_method],
+                "token_endpoint_auth_methods_supported": [
+                    "client_secret_basic",
+                    "client_secret_post",
+                ],
             }
         if path == "/realm/keys":
             key = ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True)

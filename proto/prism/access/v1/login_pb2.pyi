@@ -229,10 +229,13 @@ class FinishLoginResponse(_message.Message):
     REFRESH_TOKEN_FIELD_NUMBER: _builtins.int
     OTHER_PROJECTS_FIELD_NUMBER: _builtins.int
     RETRY_DELAY_FIELD_NUMBER: _builtins.int
+    SLOW_DOWN_FIELD_NUMBER: _builtins.int
     secret: _builtins.str
     """The bearer token that clients send."""
     refresh_token: _builtins.str
     """Lets the caller get a new token later. Empty if the provider issues no refresh tokens."""
+    slow_down: _builtins.bool
+    """The identity provider wants 5 seconds more between the calls from now on (RFC 8628)."""
     @_builtins.property
     def token(self) -> _access_pb2.Token:
         """The token, which has the name of the user. Not set if the user has not entered the code yet."""
@@ -253,10 +256,11 @@ class FinishLoginResponse(_message.Message):
         refresh_token: _builtins.str = ...,
         other_projects: _abc.Iterable[_builtins.str] | None = ...,
         retry_delay: _duration_pb2.Duration | None = ...,
+        slow_down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["retry_delay", b"retry_delay", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_projects", b"other_projects", "refresh_token", b"refresh_token", "retry_delay", b"retry_delay", "secret", b"secret", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_projects", b"other_projects", "refresh_token", b"refresh_token", "retry_delay", b"retry_delay", "secret", b"secret", "slow_down", b"slow_down", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,17 +11,20 @@ from unittest.mock import Mock
 
 import jwt
 import pytest
+from authlib.oauth2.rfc7636 import create_s256_code_challenge
 from prism.access.v1 import login_pb2
 
 from prism_contract.errors import (
     IdentityProviderError,
     InvalidArgumentError,
+    PermissionDeniedError,
     TooManyCallsError,
     UnauthenticatedError,
 )
 from prism_control.api.login import call_queue, keys, provider
 from prism_control.api.login.config import LoginConfigFile, parse_config
 from prism_control.api.login.keys import KeySet, verify
+from prism_control.api.login.person import identify
 from prism_control.api.login.provider import PendingError, Provider
 from prism_control.api.login.service import LoginServicer
 from prism_control.state.tokens import PutToken, TokenRow
@@ -172,6 +175,50 @@ async def test_the_secret_is_sent_as_the_provider_wants_it(
     idp.auth_method = "client_secret_post"
     assert (await client.start_device_login())["user_code"] == "ABCD-EFGH"
     assert (await client.refresh("refresh"))[0]["sub"] == "1"
+
+
+async def test_a_device_login_follows_the_dialect_of_its_provider(
+    idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Keycloak demands PKCE, Entra refuses the secret, and Google renames a field."""
+    forms: list[dict[str, str]] = []
+    answer = idp.answer
+
+    def strict(path: str, form: dict[str, str], headers: Any) -> tuple[int, dict[str, Any]]:
+        if not form:
+            return answer(path, form, headers)
+        if headers["Authorization"] or "client_secret" in form:
+            return 401, {"error": "invalid_client", "error_description": "AADSTS700025: public"}
+        forms.append(form)
+        if path.endswith("/token"):
+            return 400, {"error": "slow_down"}
+        if "code_challenge" not in form:
+            return 400, {"error": "invalid_request", "error_description": "no code_challenge"}
+        return 200, {"device_code": "device", "user_code": "A", "verification_url": "https://a"}
+
+    monkeypatch.setattr(idp, "answer", strict)
+    started = await client.start_device_login()
+    assert started["verification_uri"] == "https://a"
+    with pytest.raises(PendingError) as pending:
+        await client.redeem_device_code(started["device_code"])
+    assert pending.value.slow_down
+    assert forms[-1]["device_code"] == "device"
+    assert create_s256_code_challenge(forms[-1]["code_verifier"]) == forms[-2]["code_challenge"]
+
+
+async def test_only_a_refresh_may_lack_an_id_token(
+    idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(idp, "_answer_token", lambda _: (200, {"access_token": "access"}))
+    idp.user_info = {"groups": ["ml"]}
+    assert await client.refresh("refresh") == ({"sub": "1", "groups": ["ml"]}, "refresh")
+    with pytest.raises(UnauthenticatedError):
+        await client.redeem_device_code("device")
+
+
+def test_groups_that_the_provider_has_left_out_are_not_taken_for_none(client: Provider) -> None:
+    with pytest.raises(PermissionDeniedError, match="has left out your groups"):
+        identify(client.config, {"sub": "1", "_claim_names": {"groups": "src1"}})
 
 
 async def test_a_login_uses_no_token_of_the_one_before(
