@@ -12,6 +12,8 @@ import sys
 import time
 from typing import Final
 
+from prism_contract.rpc.chunks import reuse_buffers
+
 #: The shortest pause between two releases. It is longer after one that took much CPU time.
 _INTERVAL_MIN_S: Final = 10.0
 #: The share of the time for which collections may stop the process.
@@ -33,6 +35,7 @@ def configure(gc_thresholds: tuple[int, int, int]) -> None:
     gc.set_threshold(*gc_thresholds)
     # Modules and generated code are never freed, so the collector need not scan them.
     gc.freeze()
+    reuse_buffers()
     if _IS_GLIBC:
         _LIBC.mallopt(_M_ARENA_MAX, _HEAPS_MAX)
 

@@ -21,6 +21,7 @@ from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.names import generate_id, validate_request_id
 from prism_contract.repeats import FileChange
+from prism_contract.rpc.chunks import Chunk
 from prism_contract.rpc.status import failure_metadata
 from prism_contract.threads import join
 from prism_daemon_base import caller
@@ -126,14 +127,14 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     async def ReadFile(
         self, request: sandbox_pb2.ReadFileRequest, context: Context
-    ) -> AsyncIterator[sandbox_pb2.ReadFileResponse]:
+    ) -> AsyncIterator[Any]:
         """Stream a regular file. Data that is appended after the file was opened is not sent."""
         split_path(request.path, "path")
         if request.offset < 0:
             raise InvalidArgumentError("offset: must not be negative", field="offset")
         async with self._read(request.sandbox, context, request.user) as call:
             async for data in call.read(request.path, request.offset):
-                yield sandbox_pb2.ReadFileResponse(data=data)
+                yield Chunk(sandbox_pb2.ReadFileResponse(), "data", data)
 
     async def WriteFile(
         self, request_iterator: AsyncIterator[sandbox_pb2.WriteFileRequest], context: Context
@@ -297,10 +298,11 @@ async def _send_failure(
 
 
 async def _write(file: NewFile, request: sandbox_pb2.WriteFileRequest) -> None:
-    if len(request.data) > limits.CHUNK_BYTES_MAX:
+    data = request.data  # each access to the field copies it
+    if len(data) > limits.CHUNK_BYTES_MAX:
         raise InvalidArgumentError(
-            f"data: {len(request.data)} bytes; use up to {limits.CHUNK_BYTES_MAX} in a message",
+            f"data: {len(data)} bytes; use up to {limits.CHUNK_BYTES_MAX} in a message",
             field="data",
         )
-    if request.data:
-        await file.write(request.data)
+    if data:
+        await file.write(data)

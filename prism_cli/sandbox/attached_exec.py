@@ -25,11 +25,11 @@ from prism_client.aio.streams.execs import ExecStream, OnGap
 from prism_client.spec_texts import misses_network
 from prism_client.sync.event_loop import current
 from prism_contract.errors import PrismError
-from prism_contract.limits import DISCONNECT_GRACE_S
+from prism_contract.limits import CHUNK_BYTES_MAX, DISCONNECT_GRACE_S
 from prism_contract.reasons import has_trait
 
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
-#: The most that one read takes from standard input.
+#: The most that one read takes from standard input, until a read has found that much.
 _READ_BYTES: Final = 64 * 1024
 #: Timeout for sending SIGPIPE to a command whose output is no longer read.
 _SIGPIPE_TIMEOUT_S: Final = 2.0
@@ -52,6 +52,15 @@ EXPLANATIONS: Final = {
 
 #: The example in the hint for a sandbox without a network.
 _PYPI: Final = ("pypi.org", "files.pythonhosted.org")
+
+
+def _enlarge_input_pipe() -> None:
+    """Let the writer of standard input fill a whole message while the previous one is sent."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # it is no pipe, or the kernel refuses
+            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES_MAX)
 
 
 class AttachedExec:
@@ -84,6 +93,7 @@ class AttachedExec:
     ) -> None:
         self._sandbox = sandbox
         self.has_stdin = stdin
+        self._read_bytes = _READ_BYTES
         self._is_killed_without_client = (
             start is not None and start.on_disconnect == pb.ON_DISCONNECT_KILL
         )
@@ -244,13 +254,17 @@ class AttachedExec:
         """Return the next chunk of standard input; None after the detach keys."""
         while True:
             try:
-                data = os.read(0, _READ_BYTES)
+                data = os.read(0, self._read_bytes)
             except BlockingIOError:  # another process has made the input non-blocking
                 select.select([0], [], [])
                 continue
             except OSError:
                 # Standard input is closed, or is the terminal of another process group.
                 data = b""
+            if len(data) == self._read_bytes == _READ_BYTES:
+                # Each read becomes a message, whose cost hardly depends on its size.
+                self._read_bytes = CHUNK_BYTES_MAX
+                _enlarge_input_pipe()
             if self._detach_keys is None or not data:
                 return data
             data, is_detaching = self._detach_keys.feed(data)

@@ -10,6 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.ssh.file_calls import FileCalls, as_sftp_errors
 from prism_client.aio.streams.requests import Upload
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.rpc.chunks import Chunk
 
 _ZEROS: Final = bytes(CHUNK_BYTES_MAX)
 #: The mode for files without any permission bits. To the API, 0 means the default mode, which lets
@@ -22,6 +23,14 @@ SAME_ID: Final = 2**32 - 1
 def format_owner(user: int, group: int) -> str:
     """Return the argument of the program chown."""
     return ("" if user == SAME_ID else str(user)) + ("" if group == SAME_ID else f":{group}")
+
+
+def _take(buffer: bytearray, size: int) -> bytes:
+    """Remove up to `size` bytes from the beginning of a buffer, and return them."""
+    with memoryview(buffer) as view:
+        data = bytes(view[:size])
+    del buffer[:size]
+    return data
 
 
 class FileWriter:
@@ -158,9 +167,9 @@ class FileWriter:
 
     async def _send(self, is_last: bool = False) -> None:
         """Send a message: a chunk, or the rest with the attributes of the file."""
-        request = pb.WriteFileRequest(data=bytes(self._buffer[:CHUNK_BYTES_MAX]))
-        del self._buffer[:CHUNK_BYTES_MAX]
-        self._sent += len(request.data)
+        data = _take(self._buffer, CHUNK_BYTES_MAX)
+        self._sent += len(data)
+        request = pb.WriteFileRequest()
         if self._stream is None:
             request.path = self.path
         if is_last:  # clients set the attributes after they have sent the data
@@ -169,9 +178,10 @@ class FileWriter:
                 request.modify_time.seconds = self.modified_s
         with as_sftp_errors():
             if self._stream is None:
+                request.data = data
                 self._stream = await self._calls.open_write(request)
             else:
-                await self._stream.write(request)
+                await self._stream.write(Chunk(request, "data", data))
 
 
 class FileReader:
@@ -216,8 +226,7 @@ class FileReader:
             await self.close()
             self._seek(offset)
         await self.fill(size)
-        data = bytes(self._buffer[:size])
-        del self._buffer[:size]
+        data = _take(self._buffer, size)
         self._offset += len(data)
         return data
 

@@ -10,6 +10,7 @@ import grpc.aio
 
 from prism_contract import limits, trace_context
 from prism_contract.rpc import tls
+from prism_contract.rpc.chunks import reuse_buffers, with_chunks
 from prism_contract.rpc.tls import PeerRole
 from prism_contract.rpc.trust import Authorities
 
@@ -56,6 +57,7 @@ class ChannelWithMetadata(grpc.aio.Channel):
     def __init__(self, channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...]) -> None:
         self._channel = channel
         self._metadata = metadata
+        reuse_buffers()
 
     def unary_unary(self, *args: Any, **options: Any) -> Any:
         """Return a function that makes calls."""
@@ -65,13 +67,19 @@ class ChannelWithMetadata(grpc.aio.Channel):
         """Return a function that makes calls."""
         return self._wrap(self._channel.unary_stream(*args, **options))
 
-    def stream_unary(self, *args: Any, **options: Any) -> Any:
-        """Return a function that makes calls."""
-        return self._wrap(self._channel.stream_unary(*args, **options))
+    def stream_unary(
+        self, method: str, request_serializer: Any = None, *args: Any, **options: Any
+    ) -> Any:
+        """Return a function that makes calls. A request may be a `Chunk`."""
+        serialize = with_chunks(request_serializer)
+        return self._wrap(self._channel.stream_unary(method, serialize, *args, **options))
 
-    def stream_stream(self, *args: Any, **options: Any) -> Any:
-        """Return a function that makes calls."""
-        return self._wrap(self._channel.stream_stream(*args, **options))
+    def stream_stream(
+        self, method: str, request_serializer: Any = None, *args: Any, **options: Any
+    ) -> Any:
+        """Return a function that makes calls. A request may be a `Chunk`."""
+        serialize = with_chunks(request_serializer)
+        return self._wrap(self._channel.stream_stream(method, serialize, *args, **options))
 
     def _wrap(self, call: Any) -> Any:
         def start(*args: Any, **options: Any) -> Any:

@@ -23,6 +23,7 @@ from prism_contract.errors import (
     PrismError,
 )
 from prism_contract.rpc import tls
+from prism_contract.rpc.chunks import with_chunks
 from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller, loop_turns, tracing
@@ -144,7 +145,7 @@ class CallGuard:
         return make(
             wrap(behaviour, path, callers, has_one_request=not handler.request_streaming),
             request_deserializer=handler.request_deserializer,
-            response_serializer=_serializer_of(handler),
+            response_serializer=with_chunks(handler.response_serializer),
         )
 
     async def _check_caller(
@@ -361,18 +362,6 @@ def set_caller(metadata: Sequence[tuple[str, Any]]) -> None:
     caller.first_attempt_s.set(caller.accept_retry_age(sent_age))
     project = caller.metadata_text(metadata, caller.PROJECT)
     caller.identity.set(Caller(project=project) if project else _UNCHECKED_CALLER)
-
-
-def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
-    """Return a serializer that passes through responses that are already bytes."""
-    serialize = handler.response_serializer
-    if serialize is None:
-        return None
-
-    def serialize_message(response: Any) -> bytes:
-        return response if type(response) is bytes else cast("bytes", serialize(response))
-
-    return serialize_message
 
 
 def client_of(context: grpc.aio.ServicerContext[Any, Any], claimed: str) -> str:

@@ -7,10 +7,18 @@ already received.
 
 import asyncio
 import errno
+import fcntl
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import KIB
+
+#: The size of a pipe that gets much input. The agent waits each time the pipe is full. A larger one
+#: would soon use up `fs.pipe-user-pages-soft`, which all pipes of an agent without root share.
+_PIPE_BYTES: Final = 256 * KIB
 
 
 class ExecInput:
@@ -60,6 +68,9 @@ class ExecInput:
             view = self._skip_received(data, sequence) if sequence else memoryview(data)
             if view and self._descriptor < 0:
                 self._descriptor = await reopen()
+            if len(view) >= _PIPE_BYTES and self._descriptor >= 0:
+                with suppress(OSError):  # it is no pipe, or the kernel refuses
+                    fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
             while view and self._descriptor >= 0:
                 try:
                     written = os.write(self._descriptor, view)

@@ -3,6 +3,7 @@
 `user` is the user whose permissions apply, and who owns new files.
 """
 
+import io
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from contextlib import ExitStack, aclosing
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.reasons import has_trait
 from prism_contract.repeats import with_request_id
+from prism_contract.rpc.chunks import Chunk
 from prism_contract.rpc.status import RemoteError
 
 if TYPE_CHECKING:
@@ -120,8 +122,7 @@ async def read(sandbox: SandboxRef, path: str, limit: int | None) -> bytes:
     reconnection = Reconnection(connection, on_sandbox=True)
     with sandbox.checking_recoveries():
         while True:
-            parts: list[bytes] = []
-            size = 0
+            contents = io.BytesIO()  # unlike a list of parts, it needs the memory only once
             try:
                 async for response in connection.stream(
                     lambda stubs: stubs.sandboxes.ReadFile,
@@ -129,10 +130,9 @@ async def read(sandbox: SandboxRef, path: str, limit: int | None) -> bytes:
                     idle_timeout_s=connection.sandbox_timeout_s,
                     attempts=reconnection.attempts,
                 ):
-                    parts.append(response.data)
-                    size += len(response.data)
-                    check_size(request.path, size, limit)
-                return b"".join(parts)
+                    contents.write(response.data)
+                    check_size(request.path, contents.tell(), limit)
+                return contents.getvalue()
             except PrismError as error:
                 await reconnection.wait(error)
 
@@ -219,7 +219,8 @@ def _write_file(stubs: Stubs) -> Any:
 async def _send(upload: Upload, data: bytes, offset: int = 0) -> bool:
     """Send data from an offset on, and return whether the call still takes more."""
     for begin in range(offset, len(data), CHUNK_BYTES_MAX):
-        if not await upload.write(pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])):
+        chunk = memoryview(data)[begin : begin + CHUNK_BYTES_MAX]
+        if not await upload.write(Chunk(pb.WriteFileRequest(), "data", chunk)):
             return False
     return True
 

@@ -17,6 +17,7 @@ from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, retry_delay_s
 from prism_contract.backoff import Backoff
 from prism_contract.errors import StepPendingError
+from prism_contract.rpc.chunks import Chunk
 from prism_contract.rpc.status import RemoteError
 from prism_contract.threads import run_in_thread, start_in_thread
 from prism_formats.archive.parts import Part
@@ -178,7 +179,7 @@ async def send(
         await upload.open(lambda stubs: stubs.sandboxes.WriteArchive, first)
         is_open = True
         while is_open and (part := await in_thread(lambda: next(parts, None))) is not None:
-            request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
+            request = Chunk(pb.WriteArchiveRequest(is_damaged=part.is_damaged), "data", part.data)
             is_open = await upload.write(request)
             on_sent(part)
         response: pb.WriteArchiveResponse = await upload.finish()

@@ -52,9 +52,9 @@ async def download(
             async with aclosing(responses):
                 async for response in responses:
                     has_begun = True
-                    if response.data:
+                    if data := response.data:  # each access to the field copies it
                         reconnection.reset()
-                    delivered.add(response.data)
+                    delivered.add(data)
                     yield response
             return
         except PrismError as error:

@@ -38,6 +38,7 @@ from prism_contract.errors import (
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.reasons import has_trait
 from prism_contract.repeats import COMMAND_INTERRUPTED, add_output, with_request_id
+from prism_contract.rpc.chunks import Chunk
 from prism_contract.rpc.status import RemoteError
 
 #: Input that was sent at least this long before the connection broke is known to have arrived,
@@ -268,7 +269,7 @@ class ExecStream:
                 return response.exit  # type: ignore[no-any-return]
             if kind == "output":
                 missed_bytes = response.output.sequence - len(response.output.data) - self._sequence
-                output = self._drop_duplicate_output(response.output)
+                output = self._drop_duplicate_output(response.output, max(0, -missed_bytes))
                 if output is None:
                     continue
                 if self._run:
@@ -526,6 +527,10 @@ class ExecStream:
             )
         )
 
+    def _request(self, stdin: bytes | None = None, **fields: Any) -> Any:
+        request = self._request_type(**fields)
+        return request if stdin is None else Chunk(request, "stdin", stdin)
+
     async def _send(self, **field: Any) -> None:
         """Send a request with one field. If the connection is broken, reconnect first."""
         while True:
@@ -537,7 +542,7 @@ class ExecStream:
             if "stdin" in field and not call.has_ended:
                 self._input_sent_at_s = time.monotonic()
             try:
-                if await call.write(self._request_type(**field)):
+                if await call.write(self._request(**field)):
                     return
             except asyncio.CancelledError:
                 if self._is_interrupted_by_other_task(call):
@@ -553,12 +558,12 @@ class ExecStream:
             if call is self._call:
                 raise ClientError(f"command {self.exec_id} has ended", reason="COMMAND_ENDED")
 
-    def _drop_duplicate_output(self, output: pb.ExecOutput) -> pb.ExecOutput | None:
+    def _drop_duplicate_output(
+        self, output: pb.ExecOutput, duplicate_bytes: int
+    ) -> pb.ExecOutput | None:
         """Return the part of the output that was not received before."""
         if output.sequence <= self._sequence:
             return None
-        begin = output.sequence - len(output.data)
-        duplicate_bytes = max(0, self._sequence - begin)
         self._sequence = output.sequence
         return (
             output

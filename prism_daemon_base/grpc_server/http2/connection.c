@@ -32,6 +32,8 @@ enum {
     /* Memory that is counted for a call of an anonymous client, besides its headers: its task. The number of
      * calls of authenticated clients is limited in Python. */
     CALL_BYTES = 16 * 1024,
+    /* The buffer for a message of an authenticated peer is at most this many times as large as what has arrived. */
+    EXPECTED_FACTOR = 8,
     /* Larger buffers are not kept for later. */
     KEPT_BYTES = 8 * 1024 * 1024,
     /* Clients cancel many calls when they end. More than this is an attack (CVE-2023-44487). */
@@ -349,7 +351,9 @@ static int cut(struct connection *connection, struct call *call, int32_t id, con
         if (in->size >= PREFIX_BYTES)
             wanted += message_size(in->data);
         size_t taken = wanted - in->size < size ? wanted - in->size : size;
-        if (!append(in, data, taken))
+        /* Each growth of a buffer may copy it, so it gets its final size early. */
+        bool is_expected = !connection->is_anonymous && wanted / EXPECTED_FACTOR <= in->size + taken;
+        if ((is_expected && !reserve(in, wanted - in->size)) || !append(in, data, taken))
             return NGHTTP2_ERR_CALLBACK_FAILURE;
         count(connection, taken, 0);
         data += taken;
