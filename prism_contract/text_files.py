@@ -9,10 +9,10 @@ import re
 from typing import IO, Final
 
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.quantities import format_bytes
+from prism_contract.limits import MIB
 
 #: More than a person writes. It ends the reading of a wrong file, such as /dev/zero.
-FILE_BYTES_MAX: Final = 1024 * 1024
+FILE_BYTES_MAX: Final = MIB
 #: A byte that is not UTF-8, as `surrogateescape` keeps it.
 _KEPT_BYTE: Final = "[\udc80-\udcff]"
 #: The byte order marks of UTF-16, in the same form.
@@ -42,7 +42,8 @@ def read_stream(
     """Return the text of an open file, such as standard input, which messages call `name`."""
     data = stream.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise TextFileError(f"{name}: larger than {format_bytes(bytes_max)}")
+        size = f"{bytes_max} bytes" if bytes_max % MIB else f"{bytes_max // MIB} MiB"
+        raise TextFileError(f"{name}: larger than {size}")
     return decode_text(data, name, keeps_bytes=keeps_bytes)
 
 
