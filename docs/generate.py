@@ -86,6 +86,8 @@ _CLIENT_CONFIGURATION: Final = """\
 | `PRISM_GATEWAY` | `gateway` | URL of the gateway, for the URLs of ports; `http://localhost:8080` by default. Add `/ports` if it has no wildcard DNS entry |
 | `PRISM_TLS_CA` | `tls-ca` | PEM file with the only certificate authorities to trust; by default the one that the token names |
 
+A `context.toml` that is invalid, or has an unknown key, is an error, even if options and variables give all settings.
+
 ## `prismctl up`
 
 In a checkout, `make up` installs Prism and then runs this command.
@@ -109,6 +111,23 @@ The daemons also get their own variables from the tables above, as in `PRISM_EGR
 - `PRISM_API`, `PRISM_TOKEN` and `PRISM_TLS_CA` are settings of `prismctl`, so no daemon gets them.
 - The gateway also gets `PRISM_HISTORY`, `PRISM_ON_NODE_LOSS` and `PRISM_REPEAT_WITH_NETWORK`, for the sandboxes that it creates.
 - The nodes of `PRISM_AUTOSCALE` take their settings from the options of their node group.
+
+## Text files
+
+Save settings, spec files, Dockerfiles, secrets, tokens and keys as UTF-8. A byte order mark is dropped, and lines can end with LF or CRLF.
+Prism guesses no other encoding, such as the UTF-16 that `>` writes in PowerShell 5. The error names the file and the line:
+
+```text
+context.toml: line 1: is UTF-16, not UTF-8 text; save it as UTF-8
+```
+
+| file | difference |
+|---|---|
+| Dockerfile, list of `image warm`, PEM file | Comments can have any encoding. |
+| `.dockerignore` | File names can have any encoding. |
+| secret | Line ends within the value stay as they are. |
+| files for `cp`, `COPY` and data sets; a build's secret that is mounted as a file; `--secret-file` | They are bytes, which Prism does not decode. |
+| script in a sandbox | Linux needs LF, and no byte order mark. If the script is the command, the error names the cause. If a shell starts it, the shell may say only `not found`. |
 """
 
 

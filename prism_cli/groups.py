@@ -107,6 +107,7 @@ class CommandGroup(click.Group):
         except click.UsageError as error:
             from prism_cli.command import EXIT_PRISM_FAILED, STATUS_COMMANDS
 
+            _escape_message(error)
             if self._guess_command(args) in STATUS_COMMANDS:
                 error.exit_code = EXIT_PRISM_FAILED
             raise
@@ -140,6 +141,7 @@ class CommandGroup(click.Group):
         except click.UsageError as error:
             from prism_cli.command import EXIT_PRISM_FAILED, STATUS_COMMANDS
 
+            _escape_message(error)
             if ctx.invoked_subcommand in STATUS_COMMANDS:
                 error.exit_code = EXIT_PRISM_FAILED
             raise
@@ -189,6 +191,13 @@ class CommandGroup(click.Group):
             if isinstance(child, CommandGroup) and name in child._entries:
                 return f"{group} {words}"
         return ""
+
+
+def _escape_message(error: click.UsageError) -> None:
+    """Escape the control characters of a message, which can quote a file or an argument."""
+    from prism_contract.escaping import escape_controls
+
+    error.message = escape_controls(error.message, "\n")
 
 
 def _visible(section: Section) -> Iterator[tuple[str, str]]:

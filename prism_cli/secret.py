@@ -13,6 +13,7 @@ from prism_cli.completion import complete_secret
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
 from prism_client.aio.operations.secrets import create_secret, delete_secret, list_secrets
+from prism_contract.text_files import TextFileError, read_stream, read_text
 from prism_formats.archive import links
 
 #: Limit for reading a secret. The cluster accepts no secret this long.
@@ -107,20 +108,16 @@ def _read(file: Path | None) -> str:
     source = "'--file'" if file else "standard input"
     try:
         if file is None:
-            data = sys.stdin.buffer.read(_READ_BYTES_MAX)
-        else:
-            links.resolve(file)
-            with file.open("rb") as opened:
-                data = opened.read(_READ_BYTES_MAX)
-        if len(data) == _READ_BYTES_MAX:
-            raise typer.BadParameter("the value is too long", param_hint=source)
-        return data.decode() if file else data.decode().removesuffix("\n").removesuffix("\r")
+            text = read_stream(sys.stdin.buffer, "the value", bytes_max=_READ_BYTES_MAX)
+            return text.removesuffix("\n").removesuffix("\r")
+        links.resolve(file)
+        return read_text(file, bytes_max=_READ_BYTES_MAX)
     except OSError as error:
         reason = f"{file}: {error.strerror}" if file else str(error.strerror)
         raise typer.BadParameter(reason, param_hint=source) from None
-    except UnicodeDecodeError:
+    except TextFileError as error:
         raise typer.BadParameter(
-            "the value is not text in UTF-8: encode it, for example with base64",
+            f"{error}. A secret is short text: encode other data, for example with base64",
             param_hint=source,
         ) from None
 

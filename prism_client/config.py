@@ -20,9 +20,10 @@ from prism_contract.addresses import parse_address
 from prism_contract.data_format import DATA_FORMAT, format_problem
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import SANDBOX_WAIT_S
-from prism_contract.names import validate_name
+from prism_contract.names import shorten, validate_name
 from prism_contract.operator_file import config_directory
 from prism_contract.regions import validate_patterns
+from prism_contract.text_files import TextFileError, locate_key, read_text
 from prism_contract.tokens import split_token
 
 if TYPE_CHECKING:
@@ -40,6 +41,9 @@ DEFAULT_GATEWAY: Final = "http://localhost:8080"
 TIMEOUT_S_DEFAULT: Final = 30.0
 #: Long enough for a restart or an election, short enough for someone who mistyped an address.
 CONNECT_TIMEOUT_S_DEFAULT: Final = 3.0
+
+#: The settings in the context file. It can also have the key `format`.
+_CONTEXT_KEYS: Final = ("api", "gateway", "project", "region", "tls-ca")
 
 AddressSource = Literal["argument", "PRISM_API", "context file", "default"]
 
@@ -113,6 +117,8 @@ class ClientConfig:
             return None
         try:
             return Authorities.read(self.tls_ca)
+        except TextFileError as error:
+            raise ClientError(f"tls-ca: {error}") from None
         except OSError as error:
             raise ClientError(
                 f"tls-ca: {self.tls_ca} has no certificates in PEM format: {error.strerror}"
@@ -138,16 +144,11 @@ def load_config(
 
     Raises:
         InvalidArgumentError: An address is not HOST:PORT.
-        ClientError: The context file is invalid. A file that cannot be read is ignored if `api` or
-            PRISM_API gives the address.
+        ClientError: The context file is invalid, or cannot be read.
     """
-    try:
-        context = _read_context_file()
-    except ClientError:
-        if api is None and not os.environ.get("PRISM_API"):
-            raise
-        context = {}
-    _check_format(context)
+    # A service may run with the home directory of another user, which it cannot search.
+    has_address = api is not None or bool(os.environ.get("PRISM_API"))
+    context = {} if has_address and not os.path.exists(_context_path()) else _read_context_file()
     addresses, source = _find_addresses(api, context)
     chosen = _choose_token(token, addresses)
     tls_ca = os.environ.get("PRISM_TLS_CA")
@@ -224,10 +225,14 @@ def _choose_name(setting: str, given: str | None, context: dict[str, Any]) -> st
     if given is None:
         given = os.environ.get(f"PRISM_{setting.upper()}")
     if given is None:
-        given = _text_of(context, setting) or ""
-    if given:
-        (validate_patterns if setting == "region" else validate_name)(given, setting)
+        return _text_of(context, setting) or ""
+    _check_name(setting, given)
     return given
+
+
+def _check_name(setting: str, name: str) -> None:
+    if name:
+        (validate_patterns if setting == "region" else validate_name)(name, setting)
 
 
 def store_default_api(addresses: tuple[str, ...]) -> None:
@@ -236,22 +241,12 @@ def store_default_api(addresses: tuple[str, ...]) -> None:
     Raises:
         ClientError: The file cannot be read or written.
     """
-    from prism_client.compat import tomllib
-
-    api = ",".join(addresses)
-    settings = _read_context_file() | {"api": api}
-    _check_format(settings)
+    settings = _read_context_file() | {"api": ",".join(addresses)}
     path = _context_path()
-    # All settings of Prism are texts or lists of texts, which JSON and TOML write in the same way.
-    try:
-        text = "".join(
-            f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items()
-        )
-        is_complete = tomllib.loads(text) == settings
-    except (TypeError, tomllib.TOMLDecodeError):
-        is_complete = False
-    if not is_complete:
-        raise ClientError(f'{path}: has unknown settings; write api = "{api}" at its top yourself')
+    # JSON and TOML write numbers, texts and lists of texts in the same way.
+    text = "".join(
+        f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items()
+    )
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
@@ -268,19 +263,39 @@ def _read_context_file() -> dict[str, Any]:
     """Return the settings in the context file; an empty dictionary if there is no file."""
     path = _context_path()
     try:
-        text = path.read_text(encoding="utf-8")
+        text = read_text(path)
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
         raise _unreadable(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise _unreadable(f"{path}: is not UTF-8 text") from None
+    except TextFileError as error:
+        raise _unreadable(error.message) from None
     from prism_client.compat import tomllib
 
     try:
-        return tomllib.loads(text)
+        context = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _unreadable(f"{path}: not valid TOML: {error}") from None
+    _check_format(context)
+    for key in context:
+        if key != "format" and (problem := _find_problem(context, key)):
+            raise _unreadable(f"{locate_key(text, str(path), key)}: {problem}")
+    return context
+
+
+def _find_problem(context: dict[str, Any], key: str) -> str | None:
+    """Return what is wrong with a setting of the context file; None if it is valid."""
+    if key not in _CONTEXT_KEYS:
+        return f"unknown key {shorten(key)}; use one of: {', '.join(_CONTEXT_KEYS)}"
+    parts = context[key] if isinstance(context[key], list) else [context[key]]
+    if not all(isinstance(part, str) for part in parts):
+        return f'{key} must be text, such as api = "127.0.0.1:8008"'
+    if key in ("project", "region"):
+        try:
+            _check_name(key, ",".join(parts))
+        except InvalidArgumentError as error:
+            return error.message
+    return None
 
 
 def _check_format(context: dict[str, Any]) -> None:
@@ -298,9 +313,5 @@ def _unreadable(message: str) -> ClientError:
 
 def _text_of(context: dict[str, Any], key: str) -> str | None:
     """Return a setting of the context file; a list of texts is joined with commas."""
-    value = context.get(key)
-    if isinstance(value, list) and all(isinstance(part, str) for part in value):
-        return ",".join(value)
-    if value is not None and not isinstance(value, str):
-        raise ClientError(f'{_context_path()}: {key} must be text, such as api = "127.0.0.1:8008"')
-    return value
+    value: str | list[str] | None = context.get(key)
+    return ",".join(value) if isinstance(value, list) else value

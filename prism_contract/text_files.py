@@ -6,6 +6,7 @@ replaces a character. Line ends stay as they are, because each format has its ow
 
 import os
 import re
+from pathlib import Path
 from typing import IO, Final
 
 from prism_contract.errors import InvalidArgumentError
@@ -20,7 +21,7 @@ _UTF16_MARKS: Final = ("\udcff\udcfe", "\udcfe\udcff")
 
 
 class TextFileError(InvalidArgumentError):
-    """A file is too large, or is not UTF-8 text. The message begins with the name of the file."""
+    """A text file is too large, or has invalid content. The message begins with its name."""
 
 
 def read_text(
@@ -32,7 +33,7 @@ def read_text(
         OSError: The file cannot be read.
         TextFileError: The file is too large, or is not UTF-8 text.
     """
-    with open(path, "rb") as file:
+    with Path(path).open("rb") as file:
         return read_stream(file, os.fspath(path), bytes_max=bytes_max, keeps_bytes=keeps_bytes)
 
 
@@ -47,30 +48,31 @@ def read_stream(
     return decode_text(data, name, keeps_bytes=keeps_bytes)
 
 
-def decode_text(data: bytes, name: str, *, keeps_bytes: bool = False) -> str:
+def decode_text(data: bytes, name: str, *, keeps_bytes: bool = False, line: int = 1) -> str:
     """Return the text of a file's content, without a byte order mark.
 
     Args:
-        data: The whole content.
+        data: The whole content, or whole lines of it.
         name: What messages call the file.
         keeps_bytes: Keep bytes that are not UTF-8 as surrogates, like `os.fsdecode`. This is for
             formats whose comments or file names may have any encoding. The caller passes each part
             that must be text to `require_utf8`.
+        line: The number of the first line in `data`.
 
     Raises:
         TextFileError: The content is not UTF-8 text.
     """
     text = data.decode("utf-8-sig", "surrogateescape")
     if text.startswith(_UTF16_MARKS):
-        raise TextFileError(f"{name}: line 1: is UTF-16, not UTF-8 text; save it as UTF-8")
+        raise TextFileError(f"{name}: line {line}: is UTF-16, not UTF-8 text; save it as UTF-8")
     if (position := text.find("\0")) >= 0:
-        line = 1 + text.count("\n", 0, position)
+        line += text.count("\n", 0, position)
         raise TextFileError(
             f"{name}: line {line}: has a NUL byte, so it is UTF-16 or binary, not UTF-8 text; "
             "save it as UTF-8"
         )
     if not keeps_bytes:
-        require_utf8(text, name)
+        require_utf8(text, name, line)
     return text
 
 
@@ -86,3 +88,12 @@ def require_utf8(text: str, name: str, line: int = 1) -> None:
         raise TextFileError(
             f"{name}: line {line}: is not UTF-8 text (byte 0x{byte:02X}); save it as UTF-8"
         )
+
+
+def locate_key(text: str, name: str, key: str) -> str:
+    """Return `NAME: line N` for a top-level key of a TOML file, whose parser keeps no lines."""
+    found = re.search(rf"""(?m)^[ \t\[]*["']?{re.escape(key)}["']?[ \t]*[=.\]]""", text)
+    if not found:
+        return name
+    line = 1 + text.count("\n", 0, found.start())
+    return f"{name}: line {line}"

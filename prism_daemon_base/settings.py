@@ -20,6 +20,7 @@ from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.names import ZONE_LABEL, validate_labels
 from prism_contract.numerals import is_integer
 from prism_contract.rpc import tls
+from prism_contract.text_files import TextFileError, locate_key, read_text
 from prism_contract.tokens import split_token
 from prism_daemon_base import installation, log, process, tokens
 from prism_daemon_base.audit import AuditLog
@@ -72,20 +73,26 @@ def _read_config(context: click.Context, parameter: click.Parameter, value: str 
     if value is None:
         return
     try:
-        content = tomllib.loads(Path(value).read_text(encoding="utf-8"))
+        text = read_text(value)
+        content = tomllib.loads(text)
     except OSError as error:
         raise click.BadParameter(f"{value}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except TextFileError as error:
+        raise click.BadParameter(error.message) from None
+    except tomllib.TOMLDecodeError as error:
         raise click.BadParameter(f"{value}: not a valid TOML file: {error}") from None
     known = {str(option.name): option for option in context.command.params}
     del known["config"], known["version"]
     defaults: dict[str, Any] = {}
     for key, setting in content.items():
         name = key.replace("-", "_")
+        place = locate_key(text, value, key)
         if name not in known:
             accepted = ", ".join(sorted(item.replace("_", "-") for item in known))
-            raise click.BadParameter(f"{value}: unknown key {key!r}; use one of: {accepted}")
-        where = f"{value}: {key}"
+            raise click.BadParameter(f"{place}: unknown key {key!r}; use one of: {accepted}")
+        where = f"{place}: {key}"
+        if name in defaults:
+            raise click.BadParameter(f"{where}: is given twice, with - and with _")
         if known[name].multiple:
             items = setting if isinstance(setting, list) else [setting]
             defaults[name] = tuple(_as_flag(item, where) for item in items)

@@ -22,6 +22,7 @@ from prism_contract.rpc import tls, trust
 from prism_contract.rpc.channels import open_channel, open_without_client_certificate
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import CertificateFiles, PeerRole
+from prism_contract.text_files import TextFileError, read_text
 from prism_contract.tokens import split_token
 from prism_daemon_base.certificates import RENEW_S, create_request
 from prism_daemon_base.files import write_atomically
@@ -94,11 +95,11 @@ class AgentCertificate:
         if self._settings.join_token or self._settings.join_token_file is None:
             return self._settings.join_token or None
         try:
-            text = self._settings.join_token_file.read_text(errors="replace")
+            text = read_text(self._settings.join_token_file)
             return check_join_token(text, "--join-token-file")
         except FileNotFoundError:
             return None
-        except OSError as error:
+        except (OSError, TextFileError) as error:
             raise StartupError(f"--join-token-file: {error}") from None
 
     def _matches_token(self, token: str) -> bool:

@@ -5,6 +5,7 @@ import contextlib
 import logging
 import os
 import posixpath
+import re
 import shlex
 import signal
 import time
@@ -18,6 +19,7 @@ from prism_agent import limits
 from prism_agent.errors import StartError
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.files.certificates import write_certificates
+from prism_agent.guest.supervisor.protocol import ProtocolError
 from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.exec import Exec
@@ -38,6 +40,8 @@ logger = logging.getLogger(__name__)
 _LDCONFIG_S: Final = 10
 #: Time between two lists of the processes that a replaced start command has left.
 _END_POLL_S: Final = 0.05
+#: The end of the line in which the supervisor says why a program cannot be executed.
+_CAUSE: Final = re.compile(rb": [A-Z][\w /]{1,60}( \([ -~]{1,400}\))\r?\n\Z")
 
 
 class CannotRunError(StartError):
@@ -192,8 +196,8 @@ async def run(handle: SandboxHandle) -> None:
                     await main.wait()
             raise CannotRunError(
                 f"image {without_owner(handle.spec.image)} cannot run "
-                f"{shorten(shlex.join(main.record.argv))}: {os.strerror(header.error)}; "
-                "choose another command with prismctl create … -- COMMAND"
+                f"{shorten(shlex.join(main.record.argv))}: {os.strerror(header.error)}"
+                f"{_read_cause(main)}; choose another command with prismctl create … -- COMMAND"
             )
     except SandboxGoneError:
         raise
@@ -201,6 +205,17 @@ async def run(handle: SandboxHandle) -> None:
         if (record.awaits_demand or record.must_replace_main) and error.origin == "cluster":
             raise
         raise CannotRunError(error.message) from None
+
+
+def _read_cause(main: Exec) -> str:
+    """Return the cause that the supervisor has added to an errno, as ` (…)`; empty if none."""
+    with contextlib.suppress(OSError, ProtocolError):
+        if ring := main.open_ring():
+            with contextlib.closing(ring):
+                outputs, _ = ring.read(0)
+            if found := _CAUSE.search(b"".join(each.data for each in outputs)):
+                return found[1].decode()
+    return ""
 
 
 def _find_main(handle: SandboxHandle) -> Exec | None:

@@ -10,7 +10,7 @@ from prism.access.v1 import access_pb2, login_pb2
 from prism_cli.calls import run_once
 from prism_cli.command import command
 from prism_cli.settings import Settings
-from prism_cli.terminal.errors import CliError
+from prism_cli.terminal.errors import CliError, print_text
 from prism_cli.terminal.local import has_desktop
 from prism_cli.terminal.output import Column, format_time, write_one, write_unless_table
 from prism_client.aio.operations.access import end_login, get_caller, get_login_provider
@@ -20,6 +20,7 @@ from prism_client.enums import enum_name
 from prism_client.failures import NOT_CONNECTED
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.text_files import read_stream
 from prism_contract.tokens import FINGERPRINT, split_token, with_fingerprint
 
 #: Limit for a token on standard input. No real token is this long.
@@ -153,9 +154,7 @@ def _end_login(config: ClientConfig) -> None:
             client.run(end_login)
     except PrismError as error:
         if error.reason != "UNAUTHENTICATED":
-            sys.stderr.write(
-                f"Warning: the token is removed here, but may still be valid: {error}\n"
-            )
+            print_text(f"Warning: the token is removed here, but may still be valid: {error}\n")
 
 
 def _log_in_with_provider(
@@ -177,7 +176,7 @@ def _log_in_with_provider(
     store_token(config.addresses, response.secret, renewal)
     _print_login_result(settings, token)
     if response.other_projects:
-        sys.stderr.write(
+        print_text(
             f"Your other projects: {', '.join(response.other_projects)}. To use one: "
             f"prismctl login --project {response.other_projects[0]}\n"
         )
@@ -187,7 +186,7 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
     if sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
     else:
-        text = sys.stdin.buffer.read(_TOKEN_CHARACTERS_MAX).decode(errors="replace")
+        text = read_stream(sys.stdin.buffer, "standard input", bytes_max=_TOKEN_CHARACTERS_MAX)
     if not text.strip():
         raise InvalidArgumentError("no token: write it to standard input")
     config = settings.client_config(with_fingerprint(text.strip(), fingerprint))
@@ -205,7 +204,7 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
 def _print_login_result(settings: Settings, me: access_pb2.Token | access_pb2.Caller) -> None:
     name = me.name.partition("#")[0]
     where = f" of project {me.project}" if me.project else ""
-    sys.stderr.write(f"Logged in as {name}, {_role_name(me.role)}{where}.\n")
+    print_text(f"Logged in as {name}, {_role_name(me.role)}{where}.\n")
     role = enum_name(access_pb2.Role.DESCRIPTOR, me.role)
     write_unless_table(settings.format, {"name": name, "role": role, "project": me.project}, name)
 

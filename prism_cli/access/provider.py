@@ -3,7 +3,6 @@
 import queue
 import secrets
 import socket
-import sys
 import threading
 import time
 import webbrowser
@@ -13,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from prism.access.v1 import login_pb2 as pb
 
-from prism_cli.terminal.errors import CliError
+from prism_cli.terminal.errors import CliError, print_text
 from prism_client.aio.operations.access import finish_login, start_login
 from prism_client.sync.client import Client
 from prism_contract.addresses import Address
@@ -88,7 +87,7 @@ def log_in_with_browser(
         threading.Thread(target=server.serve_forever, daemon=True).start()
         redirect_uri = f"http://{Address(host, server.server_port)}{path}"
         started = client.run(start_login, redirect_uri, state, verifier)
-        sys.stderr.write(f"Log in with {provider.name} in your browser:\n{started.url}\n")
+        print_text(f"Log in with {provider.name} in your browser:\n{started.url}\n")
         webbrowser.open(started.url)
         try:
             answer = server.answers.get(timeout=_WAIT_S)
@@ -112,7 +111,7 @@ def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
         CliError: The code has expired.
     """
     started = client.run(start_login)
-    sys.stderr.write(f"Open {started.url}\nand enter the code {started.user_code}\n")
+    print_text(f"Open {started.url}\nand enter the code {started.user_code}\n")
     request = pb.FinishLoginRequest(device_code=started.device_code, project=project)
     deadline_s = time.monotonic() + started.valid.seconds
     delay_s = started.interval.seconds

@@ -11,7 +11,9 @@ from prism_contract.errors import PrismError
 #: The errno that each of these exit reasons usually stands for.
 REASONS: Final = {"NOT_FOUND": "no such file or directory", "NOT_EXECUTABLE": "permission denied"}
 EXEC_FAILED: Final = "OCI runtime exec failed: exec failed: unable to start container process"
-_REPORT: Final = re.compile(rb"prism: (working directory )?(.+): ([A-Z][\w /]+)\r?\n")
+_REPORT: Final = re.compile(
+    rb"prism: (working directory )?(.+?): ([A-Z][\w /]+)( \([ -~]+\))?\r?\n"
+)
 _FILE_OF_RESOURCE: Final = {"user": "passwd", "group": "group"}
 
 
@@ -28,7 +30,9 @@ def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
     why = match[3].decode().lower() if match else REASONS[reason]
     if match and match[1]:
         return f'chdir to cwd ("{start.cwd}") set in config.json failed: {why}'
-    if reason == "NOT_FOUND":
+    if match and match[4]:  # the file exists
+        why += match[4].decode()
+    elif reason == "NOT_FOUND":
         why = f"stat {program}: {why}" if "/" in program else "executable file not found in $PATH"
     return f"exec: {json.dumps(program, ensure_ascii=False)}: {why}"
 

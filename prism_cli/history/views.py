@@ -1,7 +1,6 @@
 """Formats histories and their steps. Most of the text comes from a sandbox, so it is untrusted."""
 
 import posixpath
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 from typing import Final
@@ -10,11 +9,12 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_cli.sandbox.protection import describe_protection
 from prism_cli.signals import signal_name
-from prism_cli.terminal.errors import escape_controls
+from prism_cli.terminal.errors import without_colors
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
 from prism_contract.errors import OutcomeUnknownError, SandboxRestoredError
+from prism_contract.escaping import escape_controls
 from prism_contract.limits import UNCOPIED_STEPS_MAX
 
 #: A list cuts a command after this many characters.
@@ -23,8 +23,6 @@ _COMMAND_LENGTH: Final = 100
 _FILE_LENGTH: Final = 20
 #: A list cuts the name of a task after this many characters.
 _TASK_LENGTH: Final = 40
-#: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
-_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: Explains the jump in the numbers of a list of steps.
 _SKIPPED: Final = (
     "a recovery skips numbers; the last calls before it may be unlisted if they changed no file"
@@ -276,6 +274,6 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
 
 def block(title: str, data: bytes) -> str:
     """Return output or a patch under a title, escaped and indented because it is untrusted."""
-    text = _COLORS.sub("", data.decode(errors="replace")).replace("\r\n", "\n")
+    text = without_colors(data.decode(errors="replace")).replace("\r\n", "\n")
     lines = escape_controls(text, "\t\n").removesuffix("\n").split("\n")
     return f"\n{title}:\n" + "".join(f"  {line}\n" for line in lines)

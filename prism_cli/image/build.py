@@ -1,7 +1,6 @@
 """`prismctl image build`."""
 
 import os
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,6 +13,7 @@ from prism_cli.option_kinds import time_option
 from prism_cli.sandbox.create import flags
 from prism_cli.sandbox.create.request import spec_of
 from prism_cli.settings import Settings
+from prism_cli.terminal.errors import print_build_output
 from prism_cli.terminal.output import write_change
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.sync.client import Client
@@ -89,11 +89,6 @@ def build(
     commands reach no network. The image is on the node of the last sandbox. To send it to all
     nodes: prismctl image pull IMAGE --all-nodes
     """
-
-    def show(text: str) -> None:
-        sys.stderr.write(text)
-        sys.stderr.flush()
-
     sandbox_options: Any = flags.read_flags(given)
     spec = spec_of(sandbox_options)  # checks the values, and names their flags in errors
     build_options: BuildOptions = {
@@ -101,7 +96,7 @@ def build(
         "target": target,
         "args": dict(map(_read_argument, build_args or ())),
         "secrets": dict(map(_read_secret, secrets or ())),
-        "on_output": show,
+        "on_output": print_build_output,
         "cache": not no_cache,
         "run_timeout": run_timeout or 0,
     }

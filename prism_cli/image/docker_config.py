@@ -11,6 +11,7 @@ from prism.image.v1 import image_pb2
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_registry
+from prism_contract.text_files import TextFileError, read_text
 from prism_formats.archive import links
 
 #: Docker's user name for an identity token, by which a node recognizes one.
@@ -28,11 +29,15 @@ def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
     file = Path(os.path.expanduser(path))
     try:
         links.resolve(file)
-        content = json.loads(file.read_bytes())
+        content = json.loads(read_text(file))
         entries = dict(content.get("auths") or {}).items()
         candidates = [_to_login(key, entry) for key, entry in entries if _is_for(key, wanted)]
     except OSError as error:
         raise _error(f"{path}: {error.strerror}") from None
+    except TextFileError as error:
+        raise _error(error.message) from None
+    except json.JSONDecodeError as error:
+        raise _error(f"{path} is not a config.json of docker login: {error}") from None
     except (ValueError, TypeError, AttributeError):
         raise _error(f"{path} is not a config.json of docker login") from None
     if logins := [login for login in candidates if login.password]:

@@ -27,6 +27,7 @@ from prism_client.aio.operations.secrets import (
 )
 from prism_client.sync.client import Client
 from prism_contract.image_names import parse_registry
+from prism_contract.text_files import read_stream
 
 #: Limit for a password on standard input. The cluster accepts no password this long.
 _PASSWORD_BYTES_MAX: Final = 64 * 1024
@@ -111,11 +112,8 @@ def _read_login(registry: str, username: str, password_stdin: bool) -> image_pb2
     if password_stdin:
         if not username:
             raise typer.BadParameter("needs --username", param_hint="'--password-stdin'")
-        data = sys.stdin.buffer.read(_PASSWORD_BYTES_MAX)
-        try:
-            password = data.decode().removesuffix("\n").removesuffix("\r")
-        except UnicodeDecodeError:
-            raise typer.BadParameter("is not UTF-8", param_hint="'--password-stdin'") from None
+        text = read_stream(sys.stdin.buffer, "--password-stdin", bytes_max=_PASSWORD_BYTES_MAX)
+        password = text.removesuffix("\n").removesuffix("\r")
     elif sys.stdin.isatty():
         username = username or typer.prompt(f"Username for {registry}", err=True)
         password = typer.prompt("Password", hide_input=True, err=True)

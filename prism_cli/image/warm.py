@@ -20,6 +20,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image
+from prism_contract.text_files import read_stream, require_utf8
 
 #: The exit status if nothing has failed, but images were left out for lack of space.
 EXIT_NO_ROOM: Final = 3
@@ -116,12 +117,11 @@ def _read_references(file: Path) -> list[str]:
         errors_of(file, "FILE"),
         sys.stdin.buffer if str(file) == "-" else file.open("rb") as given,
     ):
-        data = given.read(_FILE_BYTES_MAX + 1)
-    if len(data) > _FILE_BYTES_MAX:
-        raise InvalidArgumentError(f"{file}: the list is too long: split it")
+        text = read_stream(given, str(file), bytes_max=_FILE_BYTES_MAX, keeps_bytes=True)
     references: dict[str, None] = {}
-    for number, line in enumerate(data.decode("utf-8-sig", "replace").splitlines(), 1):
+    for number, line in enumerate(text.splitlines(), 1):
         if (reference := line.strip()) and not reference.startswith("#"):
+            require_utf8(reference, str(file), number)
             try:
                 parse_image(reference)
             except InvalidArgumentError as error:

@@ -14,7 +14,6 @@ from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.sandbox import options
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import spinner, write_all, write_each, write_lines
 from prism_client.aio.operations.snapshot_files import list_changes, read_changes
 from prism_client.aio.snapshot_files import LETTERS
@@ -22,6 +21,7 @@ from prism_client.arguments import check_text
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate
 from prism_contract.errors import NotFoundError
+from prism_contract.escaping import escape_controls
 
 ComparedPath = Annotated[
     str,

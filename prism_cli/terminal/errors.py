@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import threading
@@ -19,6 +20,7 @@ from prism_cli.settings import Settings
 from prism_cli.signals import ENDING_SIGNALS
 from prism_cli.terminal.hints import find_hint, flag_of, with_flag
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.escaping import escape_controls
 
 #: The exit status for an error that has no status of its own.
 EXIT_FAILED: Final = 1
@@ -166,6 +168,26 @@ def print_message(line: str) -> None:
         pass  # the other end of the pipe is closed
 
 
+def print_text(text: str) -> None:
+    """Write lines to standard error, with control characters escaped."""
+    sys.stderr.write(escape_controls(text, "\t\n"))
+    sys.stderr.flush()
+
+
+def print_build_output(text: str) -> None:
+    """Write a part of a build's output to standard error, as plain text.
+
+    A carriage return is kept for progress bars. It cannot reach an earlier line.
+    """
+    sys.stderr.write(escape_controls(without_colors(text), "\t\n\r"))
+    sys.stderr.flush()
+
+
+def without_colors(text: str) -> str:
+    """Return the output of a program without its colors, whose escaped codes are hard to read."""
+    return re.sub(r"\x1b\[[0-9;]*m", "", text)
+
+
 def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
     """Print an error in one line, and its details if --verbose was given.
 
@@ -195,11 +217,6 @@ def print_failures(settings: Settings, failures: Sequence[tuple[str, PrismError]
 def printable(text: str) -> str:
     """Return a text in one line, with control characters escaped."""
     return escape_controls(text.strip().replace("\n", "; "))
-
-
-def escape_controls(text: str, kept: str = "") -> str:
-    """Return a text in which all control characters are escaped, except those in `kept`."""
-    return "".join(it if it.isprintable() or it in kept else repr(it)[1:-1] for it in text)
 
 
 def format_error(error: PrismError) -> str:

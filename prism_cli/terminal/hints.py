@@ -85,7 +85,7 @@ _FLAG_OF_FIELD: Final = {
 _HINT_OF_REASON: Final = {
     "UNREACHABLE": "start a cluster, or give its address with --api HOST:PORT or PRISM_API",
     "NOT_AN_API": "check --api",
-    "CONTEXT_FILE_UNREADABLE": "give the address of the cluster with --api or PRISM_API",
+    "CONTEXT_FILE_UNREADABLE": "correct the file, or delete it",
     "STALLED": "wait longer with --request-timeout",
     "REQUEST_ID_REUSED": "use another --request-id, or none",
     "QUOTA_EXCEEDED": "delete what you do not need, or ask an operator for more",

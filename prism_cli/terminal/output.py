@@ -305,7 +305,7 @@ def _field_lines(fields: Sequence[tuple[str, str]]) -> Iterator[str]:
     width = max((len(title) for title, _ in fields), default=0) + 1
     has_colors = sys.stdout.isatty() and not are_colors_disabled()
     for title, value in fields:
-        label = f"{title}:" if title else ""
+        label = f"{printable(title)}:" if title else ""
         text = printable(value)
         first, _, rest = text.partition(" ")
         if has_colors and (style := _STYLES.get(first.rstrip(":,"))):
@@ -328,7 +328,7 @@ def write_table(items: Sequence[Any], columns: Sequence[Column]) -> None:
         if items:
             console().print(rich_table(items, columns))
         return
-    for line in table_lines(table_rows(items, columns), [column.title for column in columns]):
+    for line in table_lines(table_rows(items, columns), [printable(it.title) for it in columns]):
         sys.stdout.write(f"{line}\n")
 
 
@@ -358,7 +358,7 @@ def rich_table(items: Iterable[Any], columns: Sequence[Column]) -> "Table":
         # Long texts continue on the next line, but words stay whole.
         has_text = any(" " in row[position] for row in rows) and position == shown[-1]
         table.add_column(
-            columns[position].title,
+            printable(columns[position].title),
             no_wrap=not has_text,
             overflow="ellipsis" if position else "fold",
         )

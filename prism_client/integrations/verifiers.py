@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from prism_client.aio.composing.start import run_all
 from prism_client.integrations.scores import record_scores
+from prism_contract.text_files import TextFileError, decode_text
 
 #: Enough calls to hide the latency of the cluster.
 _CALLS_IN_FLIGHT: Final = 16
@@ -24,11 +25,22 @@ _Annotation = tuple[str, dict[str, float | None], dict[str, object]]
 
 def _read(files: list[Path]) -> Iterator[_Annotation]:
     for file in files:
-        with file.open("rb") as lines:
-            # During a run, the last line may be incomplete.
-            episodes = (json.loads(it) for it in lines if it.endswith(b"\n") and it.strip())
-            for episode in episodes:
-                yield from _annotations(episode["traces"], file.resolve().parent.name)
+        for episode in _episodes(file):
+            yield from _annotations(episode["traces"], file.resolve().parent.name)
+
+
+def _episodes(file: Path) -> Iterator[Any]:
+    with file.open("rb") as lines:
+        for number, line in enumerate(lines, 1):
+            try:
+                if text := decode_text(line, str(file), line=number).strip():
+                    yield json.loads(text)
+            except (TextFileError, json.JSONDecodeError) as error:
+                if not line.endswith(b"\n"):
+                    return  # during a run, the last line may be incomplete
+                if isinstance(error, TextFileError):
+                    raise
+                raise TextFileError(f"{file}: line {number}: is not JSON: {error.msg}") from None
 
 
 def _annotations(traces: list[dict[str, Any]], run: str) -> Iterator[_Annotation]:
@@ -67,7 +79,11 @@ def main() -> int:
     files = parser.parse_args().files
     if missing := [file for file in files if not file.is_file()]:
         parser.error(f"{missing[0]} is not a file")
-    results = asyncio.run(_copy(_read(files)))
+    try:
+        annotations = list(_read(files))
+    except TextFileError as error:
+        parser.error(error.message)
+    results = asyncio.run(_copy(iter(annotations)))
     sys.stdout.write(f"annotated {results[True]} of {results.total()} histories\n")
     return 1 if results[False] else 0
 

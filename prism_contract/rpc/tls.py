@@ -17,14 +17,14 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final
 
 import grpc
 import grpc.aio
 
 from prism_contract.errors import InvalidArgumentError, StartupError
-from prism_contract.rpc.trust import certificates_in, fingerprint_of
+from prism_contract.rpc.trust import certificates_in, fingerprint_of, read_pem
+from prism_contract.text_files import TextFileError
 
 logger = logging.getLogger(__name__)
 
@@ -306,7 +306,9 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
 
 def _read(flag: str, path: str) -> bytes:
     try:
-        return Path(path).read_bytes()
+        return read_pem(path)
+    except TextFileError as error:
+        raise StartupError(f"{flag}: {error}") from None
     except OSError as error:
         raise StartupError(f"{flag}: {path} cannot be read: {error.strerror}") from None
 

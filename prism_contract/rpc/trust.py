@@ -18,6 +18,7 @@ import grpc
 from prism_contract.addresses import parse_address
 from prism_contract.errors import PrismError
 from prism_contract.rpc.connecting import open_connection
+from prism_contract.text_files import read_text
 
 #: Each TLS port responds to this HTTP/1 request with the certificate of its certificate authority.
 AUTHORITY_REQUEST: Final = b"GET /ca.pem HTTP/1."
@@ -26,6 +27,8 @@ _PEM: Final = re.compile(
 )
 #: The client stops reading after this much without a certificate. The server is not trusted yet.
 _RESPONSE_BYTES_MAX: Final = 16 * 1024
+#: A bundle of all public authorities, with their descriptions, has about 1 MiB.
+_PEM_BYTES_MAX: Final = 16 * 2**20
 
 
 class UntrustedError(PrismError):
@@ -50,9 +53,9 @@ class Authorities:
 
         Raises:
             OSError: The file cannot be read, or contains no certificates.
+            TextFileError: The file is not text.
         """
-        with open(path, "rb") as file:
-            found = cls(b"".join(certificates_in(file.read())))
+        found = cls(b"".join(certificates_in(read_pem(path))))
         try:
             _ = found.context
         except (ssl.SSLError, ValueError):
@@ -69,6 +72,18 @@ class Authorities:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(cadata=self.pem.decode())
         return context
+
+
+def read_pem(path: str) -> bytes:
+    """Return a PEM file without a byte order mark, which gRPC's TLS library does not skip.
+
+    Raises:
+        OSError: The file cannot be read.
+        TextFileError: The file is not text.
+    """
+    # The comments between the certificates can have any encoding.
+    text = read_text(path, bytes_max=_PEM_BYTES_MAX, keeps_bytes=True)
+    return text.encode(errors="surrogateescape")
 
 
 class ServerCertificates(NamedTuple):

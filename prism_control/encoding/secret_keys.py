@@ -4,7 +4,6 @@ See docs/adr/0073.
 """
 
 import base64
-import binascii
 import os
 import stat
 from collections.abc import Iterable, Sequence
@@ -13,13 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from prism_contract.errors import StartupError, WrongStateError
+from prism_contract.text_files import TextFileError, read_stream
 from prism_daemon_base.files import sync_directory, write_atomically
 
 #: Keys have 256 bits. A key of another size prevents the start.
 _KEY_BYTES: Final = 32
 #: The maximum number of keys in one file. Two keys are enough for a key rotation.
 _KEYS_MAX: Final = 16
-#: Only this much of the file with the keys is read.
+#: A larger file with keys is refused.
 _FILE_BYTES_MAX: Final = 4096
 
 
@@ -36,7 +36,9 @@ def read_keys(path: Path, flag: str = "--secrets-key") -> tuple[bytes, ...]:
     try:
         with path.open("rb") as file:
             is_public = os.fstat(file.fileno()).st_mode & stat.S_IROTH
-            data = file.read(_FILE_BYTES_MAX)
+            text = read_stream(file, str(path), bytes_max=_FILE_BYTES_MAX)
+    except TextFileError as error:
+        raise StartupError(f"{flag}: {error}") from None
     except OSError as error:
         raise StartupError(
             f"{flag}: {path}: {error.strerror}: copy the file of another control node, or "
@@ -45,10 +47,10 @@ def read_keys(path: Path, flag: str = "--secrets-key") -> tuple[bytes, ...]:
     if is_public:
         raise StartupError(f"{flag}: all users can read {path}: run chmod 600 {path}")
     keys = []
-    for number, line in enumerate(data.split(), start=1):
+    for number, line in enumerate(text.split(), start=1):
         try:
             keys.append(base64.b64decode(line, validate=True))
-        except binascii.Error:
+        except ValueError:
             keys.append(b"")
         if len(keys[-1]) != _KEY_BYTES:
             raise StartupError(

@@ -11,6 +11,7 @@ from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import validate_name
 from prism_contract.rpc import tls
+from prism_contract.text_files import TextFileError, read_text
 from prism_contract.tokens import split_token
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
@@ -190,13 +191,13 @@ def _read_operator_token(path: str) -> str:
     if not path:
         return ""
     try:
-        token = Path(path).read_text(encoding="ascii").strip()
-    except (OSError, ValueError) as error:
+        token = read_text(path).strip()
+    except (OSError, TextFileError) as error:
         raise StartupError(f"--operator-token-file: {error}") from None
-    if len(token) < _SECRET_LENGTH_MIN or not token.isprintable():
+    if len(token) < _SECRET_LENGTH_MIN or not token.isascii() or not token.isprintable():
         raise StartupError(
             f"--operator-token-file: {path} must have one line with at least {_SECRET_LENGTH_MIN} "
-            "random characters"
+            "random characters of ASCII"
         )
     if len(split_token(token)[0]) < _SECRET_LENGTH_MIN:
         raise StartupError(

@@ -6,14 +6,15 @@ This is the syntax of BuildKit, with heredocs and the directive `escape`.
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.text_files import TextFileError, require_utf8
 
 #: Larger files are refused. The largest known ones have some 100 KiB.
-_SIZE_MAX: Final = 4 << 20
+SIZE_MAX: Final = 4 << 20
 _NAMES: Final = frozenset(
     {
         "ADD", "ARG", "CMD", "COPY", "ENTRYPOINT", "ENV", "EXPOSE", "FROM", "HEALTHCHECK", "LABEL",
@@ -111,15 +112,25 @@ class Instruction:
         return _error_at(self.line, f"{self.name}: {why}")
 
 
-def parse(text: str) -> list[Instruction]:
+def parse(text: str, file: str = "Dockerfile") -> list[Instruction]:
     """Return the instructions of a Dockerfile.
+
+    Args:
+        text: The content, as `read_text` returns it with `keeps_bytes`. As in Docker, comments can
+            have any encoding.
+        file: What messages about the encoding call the file.
 
     Raises:
         DockerfileError: The Dockerfile is invalid.
     """
-    if len(text) > _SIZE_MAX:
-        raise DockerfileError(f"the Dockerfile is larger than {_SIZE_MAX >> 20} MiB")
-    return list(_parse(text.removeprefix("\ufeff").split("\n")))
+    if len(text) > SIZE_MAX:
+        raise DockerfileError(f"the Dockerfile is larger than {SIZE_MAX >> 20} MiB")
+    if "\r" in text.strip() and "\n" not in text:
+        raise DockerfileError(f"{file}: line 1: the line ends are CR; save it with LF or CRLF")
+    try:
+        return list(_parse(text.split("\n"), file))
+    except TextFileError as error:
+        raise DockerfileError(error.message) from None
 
 
 def parse_change(text: str) -> Instruction:
@@ -134,7 +145,7 @@ def parse_change(text: str) -> Instruction:
     return found[0]
 
 
-def _parse(lines: list[str]) -> Iterator[Instruction]:
+def _parse(lines: list[str], file: str) -> Iterator[Instruction]:
     escape = _read_escape(lines)
     number = 0
     while number < len(lines):
@@ -143,6 +154,7 @@ def _parse(lines: list[str]) -> Iterator[Instruction]:
         if not line or line.startswith("#"):
             continue
         first = number
+        require_utf8(line, file, number)
         parts = []
         while line.endswith(escape) and not line.endswith(2 * escape):
             parts.append(line.removesuffix(escape))
@@ -154,26 +166,44 @@ def _parse(lines: list[str]) -> Iterator[Instruction]:
                 break
             line = lines[number].rstrip()
             number += 1
+            require_utf8(line, file, number)
         text = "".join([*parts, line]).strip()
         name, _, rest = [*re.split(r"(\s+)", text, maxsplit=1), "", ""][:3]
         name = name.upper()
         if name not in _NAMES:
             raise _error_at(first, f"{shorten(name)} is not an instruction")
         flags, rest = _split_flags(name, rest)
-        heredocs = []
-        begin = number
+        step = Instruction(name, rest, first, flags, escape=escape)
         if _may_have_heredocs(name, rest, first):
-            for word in _WORD.findall(_SPACED.sub(r"\1", rest)):
-                if found := _HEREDOC.fullmatch(word):
-                    heredoc, number = _read_heredoc(found, lines, number)
-                    if number > len(lines):
-                        why = f"no line {shorten(heredoc.name)} ends the heredoc"
-                        raise _error_at(first, f"{name}: {why}")
-                    heredocs.append(heredoc)
-        if name == "ONBUILD":  # the image keeps the whole text, for the next build
-            rest = "".join([rest, *(f"\n{each}" for each in lines[begin:number])])
-            rest += "\n" if heredocs else ""
-        yield Instruction(name, rest, first, flags, tuple(heredocs), escape)
+            step, number = _add_heredocs(step, lines, number, file)
+        yield step
+
+
+def _add_heredocs(
+    step: Instruction, lines: list[str], begin: int, file: str
+) -> tuple[Instruction, int]:
+    """Return an instruction with its heredocs, and the index of the line after them."""
+    keyword = step.text.split()[0].upper() if step.name == "ONBUILD" else step.name
+    # BuildKit keeps each CR, which breaks scripts. A CR is intended only in a copied file whose
+    # line ends differ from that of its instruction.
+    keeps_cr = keyword != "RUN" and not lines[begin - 1].endswith("\r")
+    heredocs = []
+    number = begin
+    for word in _WORD.findall(_SPACED.sub(r"\1", step.text)):
+        if found := _HEREDOC.fullmatch(word):
+            heredoc, number = _read_heredoc(found, lines, number, keeps_cr)
+            if number > len(lines):
+                raise step.error(f"no line {shorten(heredoc.name)} ends the heredoc")
+            heredocs.append(heredoc)
+    body = "".join(_with_line_end(each, keeps_cr) for each in lines[begin:number])
+    require_utf8(body, file, begin + 1)
+    if step.name == "ONBUILD" and body:  # the image keeps the whole text, for the next build
+        step = replace(step, text=f"{step.text}\n{body}")
+    return replace(step, heredocs=tuple(heredocs)), number
+
+
+def _with_line_end(line: str, keeps_cr: bool) -> str:
+    return (line if keeps_cr else line.rstrip("\r")) + "\n"
 
 
 def _may_have_heredocs(name: str, text: str, line: int) -> bool:
@@ -183,7 +213,9 @@ def _may_have_heredocs(name: str, text: str, line: int) -> bool:
     return name.upper() in _WITH_HEREDOCS and "<<" in text and not is_list
 
 
-def _read_heredoc(word: re.Match[str], lines: list[str], number: int) -> tuple[Heredoc, int]:
+def _read_heredoc(
+    word: re.Match[str], lines: list[str], number: int, keeps_cr: bool
+) -> tuple[Heredoc, int]:
     """Return a heredoc and the index of the next line, which is out of range if it has no end."""
     name = _unquote(word[2])
     content = []
@@ -191,7 +223,7 @@ def _read_heredoc(word: re.Match[str], lines: list[str], number: int) -> tuple[H
         line = lines[number].lstrip("\t") if word[1] else lines[number]
         if line.rstrip("\r") == name:
             break
-        content.append(f"{line}\n")
+        content.append(_with_line_end(line, keeps_cr))
         number += 1
     is_literal = "'" in word[2] or '"' in word[2]
     return Heredoc(name, "".join(content), is_literal, word[0]), number + 1

@@ -1,13 +1,13 @@
 """The table of languages, and the operator's file that extends it."""
 
 import tomllib
-from pathlib import Path
 from typing import Annotated, Any, Final, cast
 
 import msgspec
 
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.text_files import TextFileError, read_text
 
 #: Writes the options that link OpenSSL, if the image has it. Tasks of HumanEval-X need it.
 _FIND_OPENSSL: Final = """
@@ -59,12 +59,14 @@ def read_languages(path: str) -> dict[str, Language]:
     languages = {}
     place = path
     try:
-        changes = tomllib.loads(Path(path).read_text()) if path else {}
+        changes = tomllib.loads(read_text(path)) if path else {}
         for name in _BUILT_IN | changes:
             place = f"{path}: [{name}]"
             fields = {**_BUILT_IN.get(name, {}), **changes.get(name, {})}
             languages[name] = language = msgspec.convert(fields, Language)
             make_request(language.image, cast("SandboxOptions", language.options))
+    except TextFileError as error:
+        raise InvalidArgumentError(f"--run-code-languages: {error}") from None
     except (OSError, ValueError, TypeError, msgspec.MsgspecError, InvalidArgumentError) as error:
         raise InvalidArgumentError(f"--run-code-languages: {place}: {error}") from None
     return languages

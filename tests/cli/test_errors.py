@@ -136,14 +136,14 @@ def test_settings_come_from_the_option_then_the_environment_then_the_file(
     assert "tls-ca: /none" in line_of(inline("ls", "--api", fake.address, status=1))
     inline("ls", env={"PRISM_TLS_CA": ""})
 
-    # An invalid file matters only if no address is given.
+    # An invalid file matters even if an address is given, because it may name a project.
     for text, problem in (("api = 5", str(file)), ("api = ", "not valid TOML")):
         file.write_text(text)
         assert problem in line_of(inline("ls", status=1))
-    inline("ls", "--api", fake.address)
+        assert problem in line_of(inline("ls", "--api", fake.address, status=1))
     file.unlink()
     file.mkdir()  # even root cannot read a directory as a file
-    assert line_of(inline("ls", status=1)).startswith(f"{file}: Is a directory; give the address")
+    assert line_of(inline("ls", status=1)).startswith(f"{file}: Is a directory; correct the file")
 
 
 def test_ctrl_c_names_the_sandbox_that_was_created(spawn: Spawn, fake: FakePrism) -> None:
@@ -288,7 +288,7 @@ def test_a_name_in_a_stream_has_no_control_characters(capsys: pytest.CaptureFixt
         ("--unknown --project run rm exec", 2, b"No such option"),
         ("console", 2, b"is not a URL"),
         ("login", 2, b"characters that no token has"),
-        ("secret create KEY", 2, b"is too long"),
+        ("secret create KEY", 2, b"larger than 65536 bytes"),
         ("bench episodes --step-scale inf", 2, b"must be a finite number"),
         ("bench episodes --time-scale nan", 2, b"must be a finite number"),
     ],

@@ -56,6 +56,6 @@ def test_storing_the_address_never_damages_the_context_file(
     assert load_config().tls_ca == "/\U0001f511.pem"
     table = '[old]\napi = "old:8008"\n'
     file.write_text(table)
-    with pytest.raises(ClientError, match='write api = "node:8008"'):
+    with pytest.raises(ClientError, match="unknown key 'old'"):
         store_default_api(("node:8008",))
     assert file.read_text() == table

@@ -12,6 +12,7 @@ from prism_agent.data.images.errors import ImageError
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import parse_registry
 from prism_contract.names import DEFAULT_PROJECT
+from prism_contract.text_files import TextFileError, read_text
 
 #: Parts of Docker's config.json that say where credentials are.
 _CONFIG_SECTIONS: Final = ("auths", "credHelpers", "credsStore")
@@ -41,7 +42,9 @@ def check_credentials(path: Path) -> Path:
         StartupError: It cannot be read, or has another format.
     """
     try:
-        content = json.loads(path.read_bytes())
+        content = json.loads(read_text(path))
+    except TextFileError as error:
+        raise StartupError(f"--registry-auth: {error}") from None
     except (OSError, ValueError) as error:
         raise StartupError(f"--registry-auth: {path}: {error}") from None
     if not isinstance(content, dict) or not content.keys() & set(_CONFIG_SECTIONS):
@@ -125,8 +128,8 @@ class Credentials:
         if self._file is None:
             return {}
         try:
-            return dict(json.loads(self._file.read_bytes()))
-        except (OSError, ValueError, TypeError) as error:
+            return dict(json.loads(read_text(self._file)))
+        except (OSError, ValueError, TypeError, TextFileError) as error:
             raise ImageError(
                 f"the node cannot read its credentials: --registry-auth: {self._file}: {error}"
             ) from None

@@ -32,6 +32,7 @@ from prism_contract.egress import PORT_MAX, parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import ImageName
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.text_files import TextFileError, read_text
 
 _FLAG: Final = "--registries"
 #: The port of a registry whose address has none.
@@ -120,7 +121,9 @@ def read_registries(path: Path) -> Registries:
         StartupError: It cannot be read, or has an invalid setting.
     """
     try:
-        registries = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Registries)
+        registries = msgspec.convert(tomllib.loads(read_text(path)), Registries)
+    except TextFileError as error:
+        raise StartupError(f"{_FLAG}: {error}") from None
     except (OSError, ValueError) as error:
         raise StartupError(f"{_FLAG}: {path}: {error}") from None
     for name, settings in registries.registry.items():

@@ -17,7 +17,12 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from prism_contract.text_files import TextFileError, read_text
+
 logger = logging.getLogger(__name__)
+
+#: Programs generate these files, so they can be larger than the files that people write.
+_FILE_BYTES_MAX: Final = 16 * 2**20
 
 _DEV: Final = "/dev/"
 #: A device with this name stands for all others of its kind.
@@ -191,11 +196,11 @@ def _read(path: Path, changed_ns: int, size: int) -> _File | None:
     import yaml  # only nodes with devices need it
 
     try:
-        text = path.read_text(encoding="utf-8")
+        text = read_text(path, bytes_max=_FILE_BYTES_MAX)
         # The YAML parser refuses JSON that is indented with tabs.
         content = msgspec.json.decode(text) if path.suffix == ".json" else yaml.safe_load(text)
         return msgspec.convert(content, _File)
-    except (ValueError, yaml.YAMLError, msgspec.MsgspecError) as error:
+    except (ValueError, TextFileError, yaml.YAMLError, msgspec.MsgspecError) as error:
         logger.warning("ignoring a CDI file", extra={"path": str(path), "error": str(error)})
         return None
 

@@ -11,12 +11,11 @@ from prism_cli.docker.routes.images import add_tag, emit_image_event, new_refere
 from prism_cli.docker.settings import read_limits
 from prism_cli.docker.tar import read_tar, spooled
 from prism_cli.docker.values import Fields, is_set
-from prism_client.aio.building.build import BuildOptions, build_image
+from prism_client.aio.building.build import BuildOptions, build_image, read_dockerfile
 from prism_client.aio.building.stage import BuildError
 from prism_contract.image_names import short_name
 from prism_contract.threads import run_in_thread
 from prism_formats.archive import local
-from prism_formats.dockerfile.parser import parse
 
 #: Parameters that would change the result, with the reason why they are refused.
 _REFUSED: Final = {
@@ -84,7 +83,7 @@ def _unpack(file: IO[bytes], root: Path, call: Call) -> Path:
     if not labels:
         return given
     if target := call.text("target"):
-        instructions = parse(given.read_bytes().decode(errors="replace"))
+        instructions = read_dockerfile(given)
         stages = [each.text.lower().split()[-2:] for each in instructions if each.name == "FROM"]
         if ["as", target.lower()] not in stages:  # FROM would pull an image with this name
             raise DockerError(400, f'target stage "{target}" could not be found')

@@ -7,7 +7,7 @@ from pathlib import Path
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.settings import Settings
-from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.errors import print_build_output, print_message
 from prism_cli.terminal.output import write_each
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
@@ -48,15 +48,10 @@ def create_services(
 async def _start(
     connection: Connection, project: Project, options: SandboxOptions
 ) -> list[pb.Sandbox]:
-    started = await start_project(connection, project, options, _show)
+    started = await start_project(connection, project, options, print_build_output)
     records = []
     for sandbox in started.values():
         record = await sandboxes.get(reference_of(sandbox))
         record.region = record.region or sandbox.region
         records.append(record)
     return records
-
-
-def _show(text: str) -> None:
-    sys.stderr.write(text)
-    sys.stderr.flush()

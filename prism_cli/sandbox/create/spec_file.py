@@ -8,17 +8,16 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final
 
 import typer
 
-from prism_cli.terminal import quantities
 from prism_client.options.kinds import Shape
 from prism_client.options.table import OPTIONS, Option
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_integer
+from prism_contract.text_files import TextFileError, read_stream, read_text
 from prism_formats.archive import links
 
 #: Three times the size of a file with 100,000 sandboxes and their labels.
@@ -50,20 +49,13 @@ def _usage_error(message: str) -> typer.BadParameter:
 def _read(path: str) -> str:
     try:
         if path == "-":
-            data = sys.stdin.buffer.read(_FILE_BYTES_MAX + 1)
-        else:
-            links.resolve(path)
-            with Path(path).open("rb") as file:
-                data = file.read(_FILE_BYTES_MAX + 1)
-        if len(data) > _FILE_BYTES_MAX:
-            raise _usage_error(
-                f"{path}: more than {quantities.format_bytes(_FILE_BYTES_MAX)}; split it"
-            )
-        return data.decode("utf-8-sig")
+            return read_stream(sys.stdin.buffer, "standard input", bytes_max=_FILE_BYTES_MAX)
+        links.resolve(path)
+        return read_text(path, bytes_max=_FILE_BYTES_MAX)
     except OSError as error:
         raise _usage_error(f"{path}: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise _usage_error(f"{path}: is not UTF-8 text") from None
+    except TextFileError as error:
+        raise _usage_error(error.message) from None
 
 
 # ── Parsing ──────────────────────────────────────────────────────────────────────────────────────

@@ -42,12 +42,14 @@ from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
 from prism_contract.downloads import parse_downloads
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.escaping import escape_controls
 from prism_contract.image_names import parse_image
 from prism_contract.names import HOST_IMAGE
 from prism_contract.reasons import has_trait
+from prism_contract.text_files import TextFileError, read_stream
 from prism_contract.threads import run_in_thread
 from prism_formats.archive import links
-from prism_formats.dockerfile.parser import DockerfileError, Instruction, parse
+from prism_formats.dockerfile.parser import SIZE_MAX, DockerfileError, Instruction, parse
 from prism_formats.dockerfile.words import expand
 
 _SCRATCH: Final = "scratch"
@@ -75,7 +77,7 @@ SLOW_S = 5.0
 class BuildOptions(TypedDict, total=False):
     """The options of a build. The options of its sandboxes are passed separately."""
 
-    #: Path of the Dockerfile. Default: Dockerfile in the directory.
+    #: Path of the Dockerfile. Default: Dockerfile or dockerfile in the directory.
     dockerfile: str | os.PathLike[str]
     #: Name of the stage to build. Default: the last one.
     target: str
@@ -120,10 +122,10 @@ async def build_image(
             f"tag: {image} has a digest, which is computed: use NAME:TAG", field="tag"
         )
     root = Path(directory)
-    dockerfile = Path(options.get("dockerfile") or root / "Dockerfile")
-    text = await run_in_thread(_read, dockerfile)
+    given = Path(options.get("dockerfile") or root / "Dockerfile")
+    dockerfile = await run_in_thread(_find_dockerfile, given)
+    instructions = await run_in_thread(read_dockerfile, dockerfile)
     build_args = options.get("args") or {}
-    instructions = parse(text)
     async with CleanupStack() as stack:
         build = _Build(connection, Context(root, dockerfile), options, sandbox_options, stack)
         platform = await build.find_platform() if needs_platform(instructions) else {}
@@ -139,13 +141,30 @@ async def build_image(
     return stored
 
 
-def _read(dockerfile: Path) -> str:
+def _find_dockerfile(given: Path) -> Path:
+    """Return `dockerfile` in place of a missing `Dockerfile`, as BuildKit does."""
+    if given.name != "Dockerfile" or os.path.lexists(given):
+        return given
+    lower = given.with_name("dockerfile")
+    # The caller may have checked where the given path leads, but has not checked this one.
+    return lower if os.path.isfile(lower) and not os.path.islink(lower) else given
+
+
+def read_dockerfile(dockerfile: Path) -> list[Instruction]:
+    """Return the instructions in a file.
+
+    Raises:
+        DockerfileError: The file is invalid, or cannot be read.
+    """
     try:
         links.resolve(dockerfile)
-        # Docker accepts comments in other encodings, and keeps the line ends of heredocs.
-        return dockerfile.read_bytes().decode("utf-8", "replace")
+        with dockerfile.open("rb") as file:
+            text = read_stream(file, dockerfile.name, bytes_max=SIZE_MAX, keeps_bytes=True)
+    except TextFileError as error:
+        raise DockerfileError(error.message) from None
     except OSError as error:
         raise DockerfileError(f"{dockerfile}: {error.strerror or error}") from None
+    return parse(text, dockerfile.name)
 
 
 class _Build:
@@ -166,7 +185,7 @@ class _Build:
         stack: AsyncExitStack,
     ) -> None:
         self.by_name: Mapping[str, Stage] = {}
-        self.say = options.get("on_output") or (lambda _: None)
+        self._on_output = options.get("on_output") or (lambda _: None)
         self._connection = connection.in_one_region()
         self._context = context
         self._options = options
@@ -183,6 +202,10 @@ class _Build:
         #: sandbox has started from another digest.
         self._digests: dict[str, str] = {}
         self._keys_are_valid = True
+
+    def say(self, text: str) -> None:
+        """Show a message of the builder. It can quote the Dockerfile, so it is escaped."""
+        self._on_output(escape_controls(text, "\t\n"))
 
     async def find_platform(self) -> dict[str, str]:
         """Return the ARGs that describe the platform of the nodes."""
@@ -405,7 +428,7 @@ class _Build:
         network = parse_network(options.get("allow", ()), options.get("allow_dns", ()))
         secrets = self._options.get("secrets") or {}
         timeout_s = self._options.get("run_timeout") or _RUN_TIMEOUT_S
-        builder = StageBuilder(files, config, secrets, network, timeout_s, self.say)
+        builder = StageBuilder(files, config, secrets, network, timeout_s, self._on_output)
         build_args = self._options.get("args") or {}
         builder.proxies = {
             spelling: value

@@ -10,6 +10,7 @@ from prism_client.aio.building.patterns import Patterns, has_wildcard, match_nam
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.errors import ClientError
 from prism_contract.names import shorten
+from prism_contract.text_files import TextFileError, read_text
 
 #: Maximum nesting depth of directories.
 _DEPTH_MAX: Final = 200
@@ -51,11 +52,11 @@ class Context:
         ignore = specific if specific.is_file() else root / ".dockerignore"
         resolve_local(ignore)
         try:
-            text = ignore.read_text("utf-8-sig", "surrogateescape") if ignore.is_file() else ""
+            text = read_text(ignore, keeps_bytes=True) if ignore.is_file() else ""
+        except TextFileError as error:
+            raise ClientError(error.message) from None
         except OSError as error:
             raise ClientError(f"{ignore}: {error}") from None
-        if "\0" in text:
-            raise ClientError(f"{ignore}: it has null bytes: save it as UTF-8")
         lines = text.splitlines()
         self._ignored = Patterns(line for line in lines if not line.startswith("#"))
 

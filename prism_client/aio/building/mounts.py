@@ -15,6 +15,7 @@ from prism_client.aio.building.plan import read_mounts
 from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
 from prism_contract.numerals import parse_integer
+from prism_contract.text_files import decode_text
 from prism_formats.dockerfile import config as settings
 from prism_formats.dockerfile.parser import Instruction
 from prism_formats.dockerfile.words import expand
@@ -145,7 +146,7 @@ class _Mounts:
                 )
             return
         if options.get("env"):
-            self._environment[options["env"]] = self._secrets[name].decode()
+            self._environment[options["env"]] = decode_text(self._secrets[name], f"secret {name}")
             if not target:
                 return
         await self._move_aside(target)

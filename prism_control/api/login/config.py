@@ -3,7 +3,7 @@
 import logging
 import tomllib
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, TypeAlias
 from urllib.parse import SplitResult, urlsplit
 
 import msgspec
@@ -13,12 +13,9 @@ from msgspec.structs import replace
 from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import DEFAULT_PROJECT, validate_name
+from prism_contract.text_files import TextFileError, read_text
 
 logger = logging.getLogger(__name__)
-
-
-#: The file is read into memory as a whole. A larger one is refused.
-_BYTES_MAX: Final = 1024 * 1024
 
 
 _Text: TypeAlias = Annotated[str, Meta(min_length=1)]
@@ -122,13 +119,10 @@ def read_config(path: Path) -> LoginConfig:
         InvalidArgumentError: The file is invalid.
         OSError: The file cannot be read.
     """
-    with path.open("rb") as file:
-        data = file.read(_BYTES_MAX + 1)
-    if len(data) > _BYTES_MAX:
-        raise InvalidArgumentError(f"has more than {_BYTES_MAX} bytes")
+    text = read_text(path)
     try:
-        return parse_config(tomllib.loads(data.decode()), path.parent)
-    except ValueError as error:  # also from TOML and UTF-8
+        return parse_config(tomllib.loads(text), path.parent)
+    except ValueError as error:  # also from TOML
         raise InvalidArgumentError(f"is not valid TOML: {error}") from None
 
 
@@ -199,6 +193,8 @@ def _check_loopback_uri(url: str) -> None:
 
 
 def _describe(path: Path, error: OSError | InvalidArgumentError) -> str:
+    if isinstance(error, TextFileError):
+        return error.message
     if isinstance(error, InvalidArgumentError):
         return f"{path}: {error.message}"
     return f"{path}: {error.strerror}"

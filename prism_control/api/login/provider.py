@@ -22,6 +22,7 @@ from prism_contract.errors import (
     InvalidArgumentError,
     UnauthenticatedError,
 )
+from prism_contract.text_files import TextFileError, read_text
 from prism_control.api.login.call_queue import ProviderCallQueue
 from prism_control.api.login.config import LoginConfig, check_url
 from prism_control.api.login.keys import KeySet, verify
@@ -34,8 +35,8 @@ _TIMEOUT_S: Final = 10.0
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 #: How long the provider's discovery document is cached.
 _DISCOVERY_VALID_S: Final = 3600
-#: Only this many characters are read from the file with the client's secret.
-_SECRET_LENGTH_MAX: Final = 4096
+#: A larger file with the client's secret is refused.
+_SECRET_BYTES_MAX: Final = 4096
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 #: Answers that mean: the person has not entered the code yet (RFC 8628, section 3.5).
 #: The values say after how many seconds the provider can be asked again.
@@ -211,8 +212,9 @@ class Provider:
         if path is None:
             return ""
         try:
-            with open(path, encoding="utf-8") as file:
-                return file.read(_SECRET_LENGTH_MAX).strip()
+            return read_text(path, bytes_max=_SECRET_BYTES_MAX).strip()
+        except TextFileError as error:
+            raise self._provider_error(f"the client's secret: {error}") from None
         except (OSError, ValueError):
             raise self._provider_error(f"{path}, the client's secret, cannot be read") from None
 

@@ -222,7 +222,7 @@ def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: 
 def test_new_files_are_read_again_after_a_temporary_error(
     made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def fail(_: Path) -> bytes:
+    def fail(_: Path, __: str) -> bytes:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(tls, "_CHECK_INTERVAL_S", 0.0)
@@ -231,7 +231,7 @@ def test_new_files_are_read_again_after_a_temporary_error(
     old = identity.current()
     (tmp_path / "agent.pem").write_bytes(old.certificate + b"\n")
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_bytes", fail)
+        patch.setattr(Path, "open", fail)
         assert identity.current() is old
         assert identity.current() is old
     assert caplog.text.count("the previous certificate remains in use") == 1

@@ -86,11 +86,11 @@ def test_every_daemon_flag_has_the_same_value_from_file_and_command_line(
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        ("nmae = 'x'", "unknown key 'nmae'"),
+        ("nmae = 'x'", "line 1: unknown key 'nmae'"),
         ("queue-size = true", "--queue-size"),
         ("[name]\nx = 1", "name: must be a string"),
         ("name = ", "not a valid TOML file"),
-        ("\xff", "not a valid TOML file"),
+        ("\xff", "line 1: is not UTF-8 text"),
     ],
 )
 def test_invalid_file_prints_one_line_and_exits_with_2(

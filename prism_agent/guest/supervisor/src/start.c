@@ -25,6 +25,7 @@
 #include "programs.h"
 #include "restrictions.h"
 #include "sandbox_user.h"
+#include "scripts.h"
 #include "shared_directory.h"
 #include "view/cgroup_view.h"
 #include "vm/init.h"
@@ -106,18 +107,37 @@ static void release_spec(void)
     madvise(spec_strings, sizeof spec_strings, MADV_DONTNEED);
 }
 
-/* In the child: report that the program could not be executed, and exit. The supervisor reads the
- * errno from descriptor 3. */
-static void fail_exec(const char *what, int error)
+/* In the child: report that the program could not be executed, and exit. `cause` can be NULL. The
+ * supervisor reads the errno from descriptor 3. */
+static void fail_with_cause(const char *what, int error, const char *cause)
 {
-    char line[512];
-    int length = snprintf(line, sizeof line, "prism: %.400s: %s\n", what, strerror(error));
+    char line[1024];
+    int length = cause ? snprintf(line, sizeof line, "prism: %.400s: %s (%.400s)\n", what, strerror(error), cause)
+                       : snprintf(line, sizeof line, "prism: %.400s: %s\n", what, strerror(error));
     if (write(STDERR_FILENO, line, (size_t)length) < 0) {
         /* Not needed: the supervisor gets the errno through the other pipe. */
     }
     if (write(3, &error, sizeof error) < 0)
         _exit(125);
     _exit(error == ENOENT || error == ENOTDIR ? 127 : 126);
+}
+
+static void fail_exec(const char *what, int error)
+{
+    fail_with_cause(what, error, NULL);
+}
+
+/* Write the next place of a program to `file`, and advance `path`. Returns false at its end. */
+static bool next_in_path(const char **path, const char *name, char file[PATH_MAX])
+{
+    while (**path) {
+        const char *directory = *path;
+        size_t length = strcspn(directory, ":");
+        *path += length + (directory[length] == ':');
+        if (length > 0 && snprintf(file, PATH_MAX, "%.*s/%s", (int)length, directory, name) < PATH_MAX)
+            return true;
+    }
+    return false;
 }
 
 /* Execute a program, which is searched in the PATH of `env`. Unlike execvpe(), this skips empty
@@ -129,24 +149,30 @@ static void execute(char **argv, char **env)
     char file[PATH_MAX];
     if (argv[0][0] == 0)
         fail_exec("''", ENOENT);
+    /* Commands such as `sh` and `python3` start without further system calls. */
+    bool is_checked = may_be_script(argv[0]);
     if (strchr(argv[0], '/')) {
+        if (is_checked)
+            warn_about_line_ends(argv[0]);
         execve(argv[0], argv, env);
-        fail_exec(argv[0], errno);
+        error = errno;
+        fail_with_cause(argv[0], error, explain_exec_error(argv[0], error));
     }
     for (char **variable = env; *variable; variable++)
         if (strncmp(*variable, "PATH=", 5) == 0)
             path = *variable + 5;
-    while (*path) {
-        size_t length = strcspn(path, ":");
-        if (length > 0 && snprintf(file, sizeof file, "%.*s/%s", (int)length, path, argv[0]) <
-                              (int)sizeof file) {
-            execve(file, argv, env);
-            if (errno != ENOENT && errno != ENOTDIR)
-                error = errno;
-        }
-        path += length + (path[length] == ':');
+    for (const char *rest = path; next_in_path(&rest, argv[0], file);) {
+        if (is_checked)
+            warn_about_line_ends(file);
+        execve(file, argv, env);
+        if (errno != ENOENT && errno != ENOTDIR)
+            error = errno;
     }
-    fail_exec(argv[0], error);
+    const char *cause = NULL;
+    for (const char *rest = path; !cause && next_in_path(&rest, argv[0], file);)
+        if (access(file, X_OK) == 0)
+            cause = explain_exec_error(file, error);
+    fail_with_cause(argv[0], error, cause);
 }
 
 /* In the child: set up descriptors, limits and user, and execute the program. Does not return. */

@@ -95,6 +95,35 @@ async def test_command_that_cannot_run_fails_the_first_start(
         assert [each.exit.exit_code for each in execs] == codes
 
 
+async def test_script_that_cannot_run_names_the_cause(
+    agent: AgentProcess, control_plane: FakeControlPlane, images: Images
+) -> None:
+    scripts = {
+        "crlf": (b"#!/bin/sh\r\ntrue\r\n", b"CRLF line ends"),
+        "env.sh": (b"#!/bin/env sh\r\ntrue\r\n", b"CRLF line ends"),
+        "option.sh": (b"#!/bin/sh -e\r\ntrue\r\n", b"CRLF line ends"),
+        "mark": (b"\xef\xbb\xbf#!/bin/sh\ntrue\n", b"begins with a byte order mark"),
+        "wide": ("#!/bin/sh\ntrue\n".encode("utf-16"), b"is UTF-16"),
+        "other": (b"#! /no/\x1bsh -e\n", b"the interpreter '/no/?sh'"),
+        "bare": (b"true\n", b"must begin with a #! line"),
+    }
+    files = [file(name, content, 0o755) for name, (content, _) in scripts.items()]
+    files.append(file("good.sh", b"#!/bin/sh -e\ntrue\n", 0o755))
+    image = images.push("/crlf", layers=[layer(files)])
+    await control_plane.create("sb-scripts", spec=sandbox_pb2.SandboxSpec(image=image))
+    for name, (_, cause) in scripts.items():
+        for program in (f"/{name}", name):
+            result = await agent.run("sb-scripts", [program], env={"PATH": "/bin:/"})
+            assert result.code != 0
+            assert cause in result.stderr, program
+    assert (await agent.run("sb-scripts", ["/good.sh"])).stderr == b""
+    missing = await agent.run("sb-scripts", ["/none.sh"])
+    assert missing.stderr == b"prism: /none.sh: No such file or directory\n"
+
+    control_plane.assign("sb-crlf", spec=spec(image))
+    assert "CRLF line ends" in (await control_plane.wait_for("sb-crlf", FAILED)).message
+
+
 async def test_sandbox_whose_command_was_deleted_starts_again(
     agent: AgentProcess, control_plane: FakeControlPlane, images: Images
 ) -> None:

@@ -85,3 +85,21 @@ def test_errors_name_the_line(dockerfile: str, why: str) -> None:
 )
 def test_long_texts_take_linear_time(text: str) -> None:
     assert parse(text)[0].list_or_none is None
+
+
+def test_crlf_gives_the_same_instructions_as_lf() -> None:
+    text = (
+        "# escape=`\nRUN a `\n b\nRUN <<-A\n\tc\nA\nCOPY <<B /b\nd\nB\nONBUILD COPY <<C /c\ne\nC\n"
+    )
+    assert parse(text.replace("\n", "\r\n")) == parse(text)
+
+
+def test_only_a_copied_file_keeps_line_ends_that_differ_from_its_instruction() -> None:
+    copy, run = parse("COPY <<A /a.bat\na\r\nA\nRUN <<B\nb\r\nB\n")
+    assert copy.heredocs[0].content == "a\r\n"
+    assert run.heredocs[0].content == "b\n"
+
+
+def test_line_ends_of_only_cr_are_refused() -> None:
+    with pytest.raises(DockerfileError, match="the line ends are CR"):
+        parse("# comment\rFROM a\r")

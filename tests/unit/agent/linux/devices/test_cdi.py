@@ -162,7 +162,7 @@ def test_a_file_that_could_not_be_read_is_read_again(
 ) -> None:
     (tmp_path / "a.json").write_text('{"kind": "a.org/b", "devices": [{"name": "0"}]}')
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_text", Mock(side_effect=PermissionError))
+        patch.setattr(Path, "open", Mock(side_effect=PermissionError))
         assert not find_devices([tmp_path])
     assert list(find_devices([tmp_path])) == ["a.org/b=0"]
 
