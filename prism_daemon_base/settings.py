@@ -98,6 +98,10 @@ def _read_config(context: click.Context, parameter: click.Parameter, value: str 
             defaults[name] = tuple(_as_flag(item, where) for item in items)
         else:
             defaults[name] = _as_flag(setting, where)
+        try:
+            known[name].type_cast_value(context, defaults[name])
+        except click.BadParameter as error:  # later, the error would name only the flag
+            raise click.BadParameter(f"{where}: {error.message}") from None
     if any(defaults.get(name) for name in _JOIN_SECRETS):
         check_private(value, "--config")
     context.default_map = defaults

@@ -24,7 +24,7 @@ from prism_contract.text_files import read_stream
 from prism_contract.tokens import FINGERPRINT, split_token, with_fingerprint
 
 #: Limit for a token on standard input. No real token is this long.
-_TOKEN_CHARACTERS_MAX = 4096
+_TOKEN_BYTES_MAX = 4096
 #: Timeout of the revocation in `prismctl logout`. It is short, since the cluster may be gone.
 _REVOKE_TIMEOUT_S = 5.0
 #: The same for the connection to the cluster.
@@ -186,7 +186,7 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
     if sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
     else:
-        text = read_stream(sys.stdin.buffer, "standard input", bytes_max=_TOKEN_CHARACTERS_MAX)
+        text = read_stream(sys.stdin.buffer, "standard input", bytes_max=_TOKEN_BYTES_MAX)
     if not text.strip():
         raise InvalidArgumentError("no token: write it to standard input")
     config = settings.client_config(with_fingerprint(text.strip(), fingerprint))

@@ -193,7 +193,10 @@ def _add_heredocs(
         if found := _HEREDOC.fullmatch(word):
             heredoc, number = _read_heredoc(found, lines, number, keeps_cr)
             if number > len(lines):
-                raise step.error(f"no line {shorten(heredoc.name)} ends the heredoc")
+                why = f"no line {shorten(heredoc.name)} ends the heredoc"
+                if any(each.strip() == heredoc.name for each in lines[begin:]):
+                    why += ": remove the spaces around that word"
+                raise step.error(why)
             heredocs.append(heredoc)
     body = "".join(_with_line_end(each, keeps_cr) for each in lines[begin:number])
     require_utf8(body, file, begin + 1)

@@ -287,7 +287,7 @@ def test_a_name_in_a_stream_has_no_control_characters(capsys: pytest.CaptureFixt
         ("--request-timeout soon sandbox attach web", 125, b"soon"),
         ("--unknown --project run rm exec", 2, b"No such option"),
         ("console", 2, b"is not a URL"),
-        ("login", 2, b"characters that no token has"),
+        ("login", 2, b"standard input: line 1: is not UTF-8"),
         ("secret create KEY", 2, b"larger than 65536 bytes"),
         ("bench episodes --step-scale inf", 2, b"must be a finite number"),
         ("bench episodes --time-scale nan", 2, b"must be a finite number"),

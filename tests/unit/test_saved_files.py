@@ -21,6 +21,7 @@ from prism_client import ClientError, DockerfileError
 from prism_client.aio.building.build import _find_dockerfile, read_dockerfile
 from prism_client.aio.building.context import Context
 from prism_client.config import load_config
+from prism_client.integrations.verifiers import _episodes
 from prism_contract.errors import PrismError
 from prism_contract.rpc.trust import Authorities, read_pem
 from prism_contract.text_files import TextFileError, read_text
@@ -191,3 +192,13 @@ def test_dockerfile_in_lower_case_is_used_only_in_place_of_a_missing_one(tmp_pat
     assert _find_dockerfile(tmp_path / "other").name == "other"
     upper.touch()
     assert _find_dockerfile(upper) == upper
+
+
+def test_only_an_incomplete_last_line_of_traces_is_skipped(
+    save: Callable[[str, bytes], Path],
+) -> None:
+    assert [*_episodes(save("a.jsonl", b"\xef\xbb\xbf[1]\r\n\r\n[2]"))] == [[1], [2]]
+    assert [*_episodes(save("a.jsonl", b'[1]\n["\xc3'))] == [[1]]
+    for line, problem in ((b"[2\n", "is not JSON"), (b'["\xe9"]\n', "is not UTF-8")):
+        with pytest.raises(TextFileError, match=f"a.jsonl: line 2: {problem}"):
+            [*_episodes(save("a.jsonl", b"[1]\n" + line))]

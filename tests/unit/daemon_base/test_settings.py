@@ -87,7 +87,7 @@ def test_every_daemon_flag_has_the_same_value_from_file_and_command_line(
     ("content", "words"),
     [
         ("nmae = 'x'", "line 1: unknown key 'nmae'"),
-        ("queue-size = true", "--queue-size"),
+        ("queue-size = true", "bad.toml: line 1: queue-size: "),
         ("[name]\nx = 1", "name: must be a string"),
         ("name = ", "not a valid TOML file"),
         ("\xff", "line 1: is not UTF-8 text"),

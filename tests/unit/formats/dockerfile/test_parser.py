@@ -61,6 +61,7 @@ def test_spaces_can_stand_before_the_name_of_a_heredoc() -> None:
     [
         ("FROM a\nRUM x", "line 2: 'RUM' is not an instruction"),
         ("RUN <<EOF\nx", "line 1: RUN: no line 'EOF' ends the heredoc"),
+        ("RUN <<A\nb\nA \n", "line 1: RUN: no line 'A' ends the heredoc: remove the spaces"),
         ("# escape=x\n", "the directive `escape` must be"),
     ],
 )
