@@ -136,7 +136,10 @@ REPORT_STOPPING_S: Final = 0.25
 FILE_CALLS_MAX: Final = 32
 #: The same for all sandboxes of the node together. Further ones wait.
 FILE_CALLS_NODE_MAX: Final = 128
-#: A directory with more entries cannot be listed.
+#: Entries of a directory that can be listed. Each page reads all names, and a sandbox can add and
+#: remove files forever.
+DIRECTORY_ENTRIES_MAX: Final = 1_000_000
+#: Entries in one page of such a list.
 LIST_ENTRIES_MAX: Final = 10_000
 #: Size of a directory listing: it must fit in one message of at most 4 MiB.
 LIST_BYTES_MAX: Final = 3 * MIB

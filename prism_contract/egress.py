@@ -22,8 +22,8 @@ NAMES_MAX: Final = 32
 PORT_RANGES_MAX: Final = 16
 #: Port numbers have 16 bits. A larger number is refused.
 PORT_MAX: Final = 65_535
-#: Sandboxes in one private network.
-MEMBERS_MAX: Final = 64
+#: Sandboxes in one private network. Each pair has two devices, so these have 16,256.
+MEMBERS_MAX: Final = 128
 #: Names under which one sandbox is known in its private network.
 HOSTNAMES_MAX: Final = 16
 #: Segments of a private network that one sandbox can join.

@@ -8,7 +8,7 @@ MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
 #: Maximum size of one gRPC message. A normal create request has a few hundred bytes, plus at most
-#: 64 KiB of environment variables.
+#: 256 KiB of environment variables.
 MESSAGE_BYTES_MAX: Final = 4 * MIB
 #: Maximum size of a single request. Decoding 1 MiB can block the server's event loop for 0.1 s.
 REQUEST_BYTES_MAX: Final = 1 * MIB
@@ -35,15 +35,17 @@ NAME_LENGTH_MAX: Final = 63
 REQUEST_ID_LENGTH_MAX: Final = 128
 #: Labels of one object, such as a sandbox. More are refused.
 LABELS_MAX: Final = 64
-#: Size of all environment variables together.
-ENV_BYTES_MAX: Final = 64 * KIB
-#: Environment variables in one request. More are refused.
-ENV_ENTRIES_MAX: Final = 256
+#: Size of all environment variables of a sandbox. They are a part of the replicated state.
+ENV_BYTES_MAX: Final = 256 * KIB
+#: Size of the variables that a command adds. Linux has 2 MiB for all variables and arguments.
+COMMAND_ENV_BYTES_MAX: Final = 1 * MIB
+#: Environment variables in one request. Checking them blocks the event loop for a few milliseconds.
+ENV_ENTRIES_MAX: Final = 8192
 #: Size of a command, as Linux counts it: each argument takes its bytes, a NUL and a pointer.
 ARGV_BYTES_MAX: Final = 2 * MIB
 #: The NUL and the 64-bit pointer of one argument.
 ARGUMENT_OVERHEAD_BYTES: Final = 9
-#: Maximum size of a single argument. Linux accepts 128 KiB, including the final NUL.
+#: Maximum size of an argument, or of NAME=VALUE. Linux accepts 128 KiB, including the final NUL.
 ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB

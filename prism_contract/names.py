@@ -13,7 +13,6 @@ _LABEL_NAME: Final = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 _LABEL_PREFIX: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Names of users and groups as `useradd` accepts them, or numbers.
 _USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
-_ENV_KEY: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: The name of the default project for users. In the state its name is empty.
 DEFAULT_PROJECT: Final = "default"
 #: In a node selector, this key selects one node by its name or id.
@@ -174,7 +173,7 @@ def validate_secret_name(name: str, field: str) -> str:
 
     The name must also be valid as the name of an environment variable.
     """
-    if not _ENV_KEY.fullmatch(name) or len(name) > _SECRET_NAME_LENGTH_MAX:
+    if not is_shell_name(name) or len(name) > _SECRET_NAME_LENGTH_MAX:
         raise InvalidArgumentError(
             f"{field}: {shorten(name)} is not the name of a secret: use 1 to "
             f"{_SECRET_NAME_LENGTH_MAX} letters, digits and '_', and no digit at the start, such "
@@ -195,33 +194,48 @@ def validate_secret_path(path: str, field: str) -> str:
     return path
 
 
-def validate_env(env: Mapping[str, str], field: str) -> dict[str, str]:
+def is_shell_name(name: str) -> bool:
+    """Return whether a shell can use a variable. Some shells, such as dash, drop the others."""
+    return name.isascii() and name.isidentifier()
+
+
+def validate_env(
+    env: Mapping[str, str], field: str, bytes_max: int = limits.ENV_BYTES_MAX
+) -> dict[str, str]:
     """Return environment variables; raise InvalidArgumentError if one is invalid.
 
-    Names must be C identifiers, values must not contain NUL, and all together may have 64 KiB.
+    A name can have all printable characters except `=`. A value must not contain NUL.
     """
     if len(env) > limits.ENV_ENTRIES_MAX:
         raise InvalidArgumentError(
             f"{field}: {len(env)} variables; use at most {limits.ENV_ENTRIES_MAX}", field=field
         )
-    for key, value in env.items():
-        if not _ENV_KEY.fullmatch(key):
+    checked = dict(env)
+    total = 0
+    for key, value in checked.items():
+        if not key or "=" in key or not key.isprintable():
             raise InvalidArgumentError(
-                f"{field}: {shorten(key)} is not a valid variable name: use letters, digits "
-                "and '_', and no digit at the start",
+                f"{field}: {shorten(key)} is not a valid variable name: use one or more printable "
+                "characters other than '='",
                 field=field,
             )
         if "\0" in value:
             raise InvalidArgumentError(
                 f"{field}[{shorten(key)}]: the value must not contain a NUL character", field=field
             )
-    size = sum(len(key.encode()) + len(value.encode()) + 2 for key, value in env.items())
-    if size > limits.ENV_BYTES_MAX:
+        size = len(f"{key}={value}".encode())
+        if size > limits.ARGUMENT_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"{field}[{shorten(key)}]: {size} bytes with its name; Linux takes at most "
+                f"{limits.ARGUMENT_BYTES_MAX}: use a file",
+                field=field,
+            )
+        total += size + 1
+    if total > bytes_max:
         raise InvalidArgumentError(
-            f"{field}: {size} bytes in total; use at most {limits.ENV_BYTES_MAX}",
-            field=field,
+            f"{field}: {total} bytes in total; use at most {bytes_max}", field=field
         )
-    return dict(env)
+    return checked
 
 
 #: If a sandbox with this label is paused to disk, only an explicit resume wakes it.

@@ -76,7 +76,7 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
             "start.argv: must be empty with image_command", field="start.argv"
         )
     if start.env:
-        validate_env(start.env, "start.env")
+        validate_env(start.env, "start.env", limits.COMMAND_ENV_BYTES_MAX)
     if "\0" in start.cwd:
         raise InvalidArgumentError(
             f"start.cwd: {shorten(start.cwd)} is not a path, such as /workspace", field="start.cwd"

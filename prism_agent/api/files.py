@@ -152,8 +152,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
         async with self._read(request.sandbox, context, request.user) as call:
-            files = await call.list_directory(request.path, request.with_attributes)
-        return sandbox_pb2.ListFilesResponse(files=files)
+            return await call.list_directory(
+                request.path, request.with_attributes, request.page_size, request.page_token
+            )
 
     async def StatFile(
         self, request: sandbox_pb2.StatFileRequest, context: Context

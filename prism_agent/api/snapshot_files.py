@@ -14,7 +14,6 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2 as pb
 from prism.snapshot.v1 import files_pb2_grpc
 
-from prism_agent import limits
 from prism_agent.api.requests import Context
 from prism_agent.api.views import Files, FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
@@ -24,6 +23,7 @@ from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, is_missing_on_node, is_within
 from prism_agent.data.workers.jobs import job
 from prism_agent.guest.files.errors import translate_os_errors
+from prism_agent.guest.files.listing import list_page
 from prism_contract import direct
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_contract.limits import KIB, MIB
@@ -140,7 +140,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
         async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):
-            return await reader.run(state, _list_files, path, request.path)
+            return await reader.run(state, _list_files, path, request)
 
     async def StatSnapshotFile(
         self, request: pb.StatSnapshotFileRequest, context: Context
@@ -272,18 +272,19 @@ def _read_archive(
 
 
 @job()
-def _list_files(source: Files, path: bytes, shown: str) -> Iterator[sandbox_pb2.ListFilesResponse]:
+def _list_files(
+    source: Files, path: bytes, request: pb.ListSnapshotFilesRequest
+) -> Iterator[sandbox_pb2.ListFilesResponse]:
     with source.view() as view:
-        response = sandbox_pb2.ListFilesResponse()
-        size = 0
         top = path.rstrip(b"/") + b"/"
-        for node in view.children(view.resolve(top)):
-            response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
-            size += info.ByteSize()
-            if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
-                text = f"{shorten(shown)} has too many entries for a list: download it"
-                raise WrongStateError(text, field="path", reason="TOO_MANY_FILES")
-        yield response
+        directory = view.resolve(top)
+
+        def describe(name: bytes) -> sandbox_pb2.FileInfo | None:
+            node = view.find(directory, name)
+            return None if node is None else _info(top + name, node)
+
+        names = view.names(directory)
+        yield list_page(request.path, names, describe, request.page_size, request.page_token)
 
 
 @job()

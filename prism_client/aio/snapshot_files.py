@@ -263,8 +263,8 @@ class AsyncSnapshotFiles:
         """Return the entries of a directory, in order of their names.
 
         Raises:
-            WrongStateError: There are over 10,000, or their names are too long for one response;
-                the reason is TOO_MANY_FILES.
+            WrongStateError: There are over 1,000,000, or they have over 256 MiB; the reason is
+                TOO_MANY_FILES.
         """
         entries = await list_snapshot_files(self._connection, self._name, path)
         return [FileInfo.from_proto(each) for each in entries]

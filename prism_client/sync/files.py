@@ -65,8 +65,8 @@ class Files(HintsMixin):
         """Return the entries of a directory, in order of their names.
 
         Raises:
-            WrongStateError: There are over 10,000, or their names are too long for one response;
-                the reason is TOO_MANY_FILES.
+            WrongStateError: There are over 1,000,000, or they have over 256 MiB; the reason is
+                TOO_MANY_FILES.
         """
         return run(self._async.list(path))
 

@@ -20,6 +20,7 @@ from prism_contract.egress import parse_name
 from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_contract.limits import SECRET_BYTES_MAX
 from prism_contract.names import (
+    is_shell_name,
     shorten,
     validate_env,
     validate_secret_name,
@@ -301,6 +302,13 @@ def parse_secrets(
         if use.path:
             validate_secret_path(use.path, field)
         variable = "" if use.path else use.env or name
+        # A shell session reads the variable, to keep the value out of its saved state.
+        if variable and not is_shell_name(variable):
+            raise InvalidArgumentError(
+                f"{field}: {shorten(variable)} is not a valid variable name for a secret: use "
+                "letters, digits and '_', and no digit at the start",
+                field=field,
+            )
         if variable:
             validate_env({variable: ""}, field)
         target = use.path or variable

@@ -23,7 +23,7 @@ RECENT_MS: Final = 300_000
 #: worse.
 REQUESTS_MAX: Final = 500_000
 #: Maximum size of large specs in stored answers; equal specs count once. One spec can have an
-#: environment of 64 KiB.
+#: large environment.
 REQUESTS_BYTES_MAX: Final = 128 * MIB
 #: Smaller specs are not counted, because the number of request ids already limits them.
 LARGE_SPEC_BYTES: Final = 1024

@@ -65,8 +65,10 @@ class Files(Protocol):
     async def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and times of a path."""
 
-    async def list_directory(self, path: str, with_attributes: bool) -> list[sandbox_pb2.FileInfo]:
-        """Return the entries of a directory."""
+    async def list_directory(
+        self, path: str, with_attributes: bool, page_size: int = 0, page_token: str = ""
+    ) -> sandbox_pb2.ListFilesResponse:
+        """Return a page of the entries of a directory; see `list_page`."""
 
     async def make_directory(self, path: str, parents: bool, mode: int) -> sandbox_pb2.FileInfo:
         """Create a directory. Mode 0 means the default."""

@@ -47,9 +47,13 @@ class NodeFiles(FileCall, Files):
         """Return the type, size, mode and times of a path."""
         return await self.run(SandboxFiles.describe, path, with_attributes)
 
-    async def list_directory(self, path: str, with_attributes: bool) -> list[sandbox_pb2.FileInfo]:
-        """Return the entries of a directory."""
-        return await self.run(SandboxFiles.list_directory, path, with_attributes)
+    async def list_directory(
+        self, path: str, with_attributes: bool, page_size: int = 0, page_token: str = ""
+    ) -> sandbox_pb2.ListFilesResponse:
+        """Return a page of the entries of a directory; see `list_page`."""
+        return await self.run(
+            SandboxFiles.list_directory, path, with_attributes, page_size, page_token
+        )
 
     async def make_directory(self, path: str, parents: bool, mode: int) -> sandbox_pb2.FileInfo:
         """Create a directory."""

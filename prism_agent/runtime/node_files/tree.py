@@ -31,6 +31,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent import limits
 from prism_agent.guest.files.checks import split_path
 from prism_agent.guest.files.errors import chosen_by_sandbox, translate_os_errors
+from prism_agent.guest.files.listing import list_page
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
@@ -243,34 +244,35 @@ class SandboxFiles:
                     info.attributes.update(read_attributes(path_fd, "", status))
             return info
 
-    def list_directory(self, path: str, with_attributes: bool) -> list[sandbox_pb2.FileInfo]:
-        """Return information about the files in a directory, sorted by path."""
+    def list_directory(
+        self, path: str, with_attributes: bool, page_size: int = 0, page_token: str = ""
+    ) -> sandbox_pb2.ListFilesResponse:
+        """Return a page of information about the files in a directory, sorted by name."""
         parts = self.split(path, "path")
-        absolute_path = _join(parts)
-        files: list[sandbox_pb2.FileInfo] = []
-        size = 0
-        with translate_os_errors(path):
-            path_fd = self._resolve(absolute_path, os.O_DIRECTORY)
-            directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
+
+        def read_names() -> Iterator[bytes]:
             with system.scandir(directory) as entries:
-                # Count removed entries too, because a sandbox can add and remove files forever.
-                for count, entry in enumerate(entries, 1):
+                for entry in entries:
                     checkpoint()
-                    if count > limits.LIST_ENTRIES_MAX:
-                        raise _too_many_entries(path, str(limits.LIST_ENTRIES_MAX))
-                    try:
-                        status = entry.stat(follow_symlinks=False)
-                    except FileNotFoundError:
-                        continue
-                    info = self.info(_join([*parts, entry.name]), status, entry.name, directory)
-                    if with_attributes:
-                        with self.rights.with_sandbox_privileges(status):
-                            info.attributes.update(read_attributes(directory, entry.name, status))
-                    size += info.ByteSize() + 8
-                    if size > limits.LIST_BYTES_MAX:
-                        raise _too_many_entries(path, f"{limits.LIST_BYTES_MAX} bytes")
-                    files.append(info)
-        return sorted(files, key=lambda each: each.path)
+                    yield os.fsencode(entry.name)
+
+        def describe(encoded: bytes) -> sandbox_pb2.FileInfo | None:
+            checkpoint()
+            name = os.fsdecode(encoded)
+            try:
+                status = system.stat(name, dir_fd=directory, follow_symlinks=False)
+            except FileNotFoundError:
+                return None
+            info = self.info(_join([*parts, name]), status, name, directory)
+            if with_attributes:
+                with self.rights.with_sandbox_privileges(status):
+                    info.attributes.update(read_attributes(directory, name, status))
+            return info
+
+        with translate_os_errors(path):
+            path_fd = self._resolve(_join(parts), os.O_DIRECTORY)
+            directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
+            return list_page(path, read_names(), describe, page_size, page_token)
 
     def make_directory(self, path: str, parents: bool, mode: int) -> sandbox_pb2.FileInfo:
         """Create a directory.
@@ -519,15 +521,6 @@ def refuse_mount_point(directory: int, name: str) -> None:
 
 def _temporary_name() -> str:
     return f".prism-{secrets.token_hex(8)}"
-
-
-def _too_many_entries(path: str, limit: str) -> WrongStateError:
-    return WrongStateError(
-        f"{shorten(path)} has too many entries to list ({limit} at most); run ls "
-        "in the sandbox instead",
-        field="path",
-        reason="TOO_MANY_FILES",
-    )
 
 
 def _not_regular(path: str, status: os.stat_result) -> WrongStateError:

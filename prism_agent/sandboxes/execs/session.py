@@ -21,7 +21,7 @@ from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.execs.context import ExecContext
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import KIB, MIB
-from prism_contract.names import validate_name
+from prism_contract.names import is_shell_name, validate_name
 from prism_formats.archive.entry import END, Entry, Kind, encode
 
 #: Has a directory for each user id. Diffs, submissions and images leave it out.
@@ -30,6 +30,8 @@ _DIRECTORY: Final = f"{TRUST_DIRECTORY}/sessions"
 _COMMAND_BYTES_MAX: Final = 1 * MIB
 #: Characters in one environment variable. Each has up to 4 bytes, and Linux takes 128 KiB.
 _PART_LENGTH: Final = 30 * KIB
+#: A longer input, such as the names of thousands of variables, does not go into the script itself.
+_INPUT_LENGTH_MAX: Final = 8 * KIB
 #: Characters of all variables, and of all functions. Each command reads the whole state, so a huge
 #: variable would slow down all later commands.
 _STATE_LENGTH_MAX: Final = 1 * MIB
@@ -65,9 +67,11 @@ _MAIN: Final = (
     'else __prism_begin && :; eval "$__prism_text" 2>&9 9>&-; fi; '
     '{ __prism_save "" "$@" && __prism_value=; } >/dev/null; } 9>&2 2>/dev/null'
 )
+#: The arguments are variables that dash drops, such as `a.b=1`. Bash passes them on to programs.
 _CHOOSE_SHELL: Final = (
+    'if [ $# != 0 ] && [ -x /usr/bin/env ]; then set -- /usr/bin/env -- "$@"; else set --; fi; '
     "for __shell in /bin/bash bash /bin/sh; do "
-    'command -v $__shell >/dev/null && exec $__shell -c "$0" ${__shell##*/}; done'
+    'command -v $__shell >/dev/null && exec "$@" $__shell -c "$0" ${__shell##*/}; done'
 )
 
 
@@ -148,8 +152,7 @@ def in_session(
     """
     text = start.command.replace("\0", "")  # as bash does with its input
     code = f" {text}" if text.startswith("-") else text  # not an option of `eval`
-    offsets = range(0, len(code), _PART_LENGTH)
-    parts = {f"__prism_{at}": code[at : at + _PART_LENGTH] for at in offsets}
+    parts: dict[str, str] = {}
     inherited = (*_DEFAULT_VARIABLES, *context.environment, *context.options)
     reading, secret_names = _read_secrets(secrets)
     inputs = {
@@ -163,19 +166,33 @@ def in_session(
         "length_max": str(_STATE_LENGTH_MAX),
         "names": " ".join((_NAMES, *secret_names)),
     }
-    lines = [
-        "__prism_text=" + "".join(f"${name}" for name in parts),
-        " ".join(("unset __prism_script", *parts)),
-        *(f"__prism_{name}={shlex.quote(value)}" for name, value in inputs.items()),
-    ]
+    lines = [f"__prism_text={_pass_in_parts(code, parts)}"]
+    for name, value in inputs.items():
+        word = (
+            _pass_in_parts(value, parts) if len(value) > _INPUT_LENGTH_MAX else shlex.quote(value)
+        )
+        lines.append(f"__prism_{name}={word}")
+    lines.append(" ".join(("unset __prism_script", *parts)))
+    variables = {**context.environment, **start.env}
+    unusual = [f"{name}={it}" for name, it in variables.items() if not is_shell_name(name)]
     changed = sandbox_pb2.ExecStart()
     changed.CopyFrom(start)
     changed.ClearField("cwd")
-    changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN))
+    changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN, *unusual))
     changed.listed_argv[:] = start.listed_argv or ("/bin/sh", "-c", text)
     changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
     changed.env["__prism_bash_script"] = _BASH_SCRIPT
     return changed
+
+
+def _pass_in_parts(text: str, parts: dict[str, str]) -> str:
+    """Add variables with the parts of a text to `parts`, and return the word that joins them."""
+    word = ""
+    for offset in range(0, len(text), _PART_LENGTH):
+        name = f"__prism_{len(parts)}"
+        parts[name] = text[offset : offset + _PART_LENGTH]
+        word += f"${name}"
+    return word
 
 
 def _find_last_job_uses(code: str) -> str:
@@ -205,7 +222,7 @@ def _to_cd_argument(cwd: str, home: str) -> str:
 
 def _join_names(names: Iterable[str]) -> str:
     """Return the names that a shell can have as variables. An image can set any name."""
-    return " ".join(sorted({it for it in names if it.isascii() and it.isidentifier()} - {"PWD"}))
+    return " ".join(sorted({it for it in names if is_shell_name(it)} - {"PWD"}))
 
 
 def _read_secrets(secrets: Sequence[sandbox_pb2.SecretUse]) -> tuple[str, list[str]]:

@@ -262,7 +262,7 @@ async def _list_names(handle: SandboxHandle, directory: str) -> list[str] | None
         return []
     except (PrismError, OSError):  # includes TimeoutError
         return None
-    return [it.path.rpartition("/")[2] for it in found]
+    return [it.path.rpartition("/")[2] for it in found.files]
 
 
 async def _update_orphans(handle: SandboxHandle, agents: Agents | None = None) -> None:

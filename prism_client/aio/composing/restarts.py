@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from prism_client.containers.commands import RestartPolicy
+from prism_contract.names import is_shell_name
 
 #: A stop sends SIGTERM to all processes. The shell runs its trap after the command has ended.
 #: The prefix keeps the variables of the loop apart from those of the service.
@@ -25,14 +26,10 @@ done"""
 def with_restarts(argv: Sequence[str], restart: RestartPolicy, env: Sequence[str]) -> list[str]:
     """Return a command that runs `argv` as often as a policy says.
 
-    `env` has the image's variables, as NAME=VALUE. Some shells drop those with names such as `a.b`.
+    `env` has its variables, as NAME=VALUE. Some shells drop those with names such as `a.b`.
     """
-    unusual = [each for each in env if not _is_shell_name(each.partition("=")[0])]
+    unusual = [each for each in env if not is_shell_name(each.partition("=")[0])]
     command = ["env", "--", *unusual, *argv] if unusual else argv
     restarts_max = -1 if restart.restarts_max is None else restart.restarts_max
     policy = [str(int(restart.is_always)), str(restarts_max)]
     return ["sh", "-c", _SCRIPT, "sh", *policy, *command]
-
-
-def _is_shell_name(name: str) -> bool:
-    return name.isascii() and name.isidentifier()

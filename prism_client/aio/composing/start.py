@@ -354,7 +354,9 @@ class _Start:
         request.restarts = only_keeps_alive(argv)
         if service.restart.name != "no":
             request.listed_argv[:] = argv
-            request.argv[:] = with_restarts(argv, service.restart, settings.get("Env") or ())
+            own = map("=".join, service.options.get("env", {}).items())
+            env = [*(settings.get("Env") or ()), *own]
+            request.argv[:] = with_restarts(argv, service.restart, env)
         stream = await commands.open_stream(reference_of(sandbox), request)
         stream.close()
         return stream.exec_id

@@ -3,9 +3,10 @@
 `user` is the user whose permissions apply, and who owns new files.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import ExitStack, aclosing
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -16,14 +17,20 @@ from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.requests import Upload
 from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError, check_size
-from prism_contract.errors import NotFoundError, PrismError
-from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.errors import NotFoundError, PrismError, WrongStateError
+from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_contract.names import shorten
 from prism_contract.reasons import has_trait
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 
 if TYPE_CHECKING:
     from prism_client.aio.file_watch import FileEventStream
+
+#: Entries in a page of a directory. A node sends no more, and reads all names for each page.
+_PAGE_SIZE: Final = 10_000
+#: Size of all pages together, which the sandbox chooses. A million usual entries fit.
+_LISTING_BYTES_MAX: Final = 256 * MIB
 
 
 async def stat(
@@ -59,7 +66,12 @@ async def protect(sandbox: SandboxRef) -> None:
 
 
 async def list_directory(
-    sandbox: SandboxRef, path: str, *, user: str = "", with_attributes: bool = False
+    sandbox: SandboxRef,
+    path: str,
+    *,
+    user: str = "",
+    with_attributes: bool = False,
+    bytes_max: int = _LISTING_BYTES_MAX,
 ) -> list[pb.FileInfo]:
     """Return the entries of a directory, in order of their names."""
     request = pb.ListFilesRequest(
@@ -68,7 +80,35 @@ async def list_directory(
         user=user,
         with_attributes=with_attributes,
     )
-    return [*(await sandbox.use(lambda stubs: stubs.sandboxes.ListFiles, request)).files]
+    call = partial(sandbox.use, lambda stubs: stubs.sandboxes.ListFiles)
+    return await join_pages(call, request, bytes_max)
+
+
+async def join_pages(
+    call: Callable[[Any], Awaitable[pb.ListFilesResponse]],
+    request: Any,
+    bytes_max: int = _LISTING_BYTES_MAX,
+) -> list[pb.FileInfo]:
+    """Return the entries of all pages of a directory in a sandbox or a snapshot.
+
+    Raises:
+        WrongStateError: The entries have more than `bytes_max`; the reason is TOO_MANY_FILES.
+    """
+    entries: list[pb.FileInfo] = []
+    size = 0
+    request.page_size = _PAGE_SIZE
+    while True:
+        page = await call(request)
+        size += page.ByteSize()
+        if size > bytes_max:
+            text = (
+                f"{shorten(request.path)} has too many entries to list ({bytes_max} bytes at most)"
+            )
+            raise WrongStateError(text, field="path", reason="TOO_MANY_FILES")
+        entries += page.files
+        if not page.next_page_token:
+            return entries
+        request.page_token = page.next_page_token
 
 
 async def make_directory(

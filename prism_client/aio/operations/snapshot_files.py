@@ -9,6 +9,7 @@ from prism.snapshot.v1 import files_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Stubs
+from prism_client.aio.operations.files import join_pages
 from prism_client.aio.operations.timeouts import copy_timeout_s
 from prism_client.arguments import check_text
 from prism_client.errors import ClientError
@@ -98,10 +99,13 @@ async def list_snapshot_files(connection: Connection, name: str, path: str) -> l
     """Return the entries of a directory in a snapshot, in order of their names."""
     request = pb.ListSnapshotFilesRequest(snapshot=name, path=check_text("path", path))
     timeout_s = copy_timeout_s(connection)
-    answer = await connection.call(
-        lambda stubs: stubs.snapshot_files.ListSnapshotFiles, request, timeout_s
-    )
-    return list(answer.files)
+
+    async def call(request: pb.ListSnapshotFilesRequest) -> Any:
+        return await connection.call(
+            lambda stubs: stubs.snapshot_files.ListSnapshotFiles, request, timeout_s
+        )
+
+    return await join_pages(call, request)
 
 
 async def stat_snapshot_file(connection: Connection, name: str, path: str) -> FileInfo:

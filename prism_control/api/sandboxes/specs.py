@@ -33,9 +33,9 @@ from prism_control.state.specs import (
     pairs,
 )
 
-#: Size of the cache for specs. Each may have 64 KiB of environment variables.
+#: Size of the cache for specs. Each may have 256 KiB of environment variables.
 _SPECS_MAX: Final = 64
-#: Twice as large as a spec whose fields all have their maximum size.
+#: Larger than a spec whose fields all have their maximum size.
 _SPEC_BYTES_MAX: Final = 512 * limits.KIB
 
 #: Maximum number of device kinds in one spec.

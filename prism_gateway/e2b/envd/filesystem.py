@@ -33,7 +33,7 @@ from prism_gateway.e2b.file_streams import ignore_missing_file
 METADATA: Final = "e2b."
 _Message = Mapping[str, Any]
 #: Maximum number of entries in a recursive listing. A single directory has the same limit.
-_ENTRIES_MAX: Final = 10_000
+_ENTRIES_MAX: Final = 100_000
 #: Limit for the total size of their descriptions. Each entry can have 64 KiB of attributes.
 _ENTRIES_BYTES_MAX: Final = 16 * MIB
 #: A chain of symbolic links is followed this far, like MAXSYMLINKS in Linux. That ends loops.
@@ -76,7 +76,10 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
         entries.append(entry)
         size += entry.ByteSize()
         if len(entries) + len(stack) > _ENTRIES_MAX or size > _ENTRIES_BYTES_MAX:
-            raise WrongStateError(f"{path} has too many entries; use a lower depth")
+            raise WrongStateError(
+                f"{path} has too many entries ({_ENTRIES_MAX} with {_ENTRIES_BYTES_MAX} bytes at "
+                "most); use a lower depth"
+            )
         if levels_left and entry.type == pb.FILE_TYPE_DIRECTORY:
             with ignore_missing_file():
                 children = await _list(call, entry.path)
@@ -89,7 +92,9 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
 
 
 async def _list(call: SandboxCall, path: str) -> list[pb.FileInfo]:
-    return await files.list_directory(call.sandbox, path, with_attributes=True)
+    return await files.list_directory(
+        call.sandbox, path, with_attributes=True, bytes_max=_ENTRIES_BYTES_MAX
+    )
 
 
 async def make_directory(call: SandboxCall, request: _Message) -> _Message:

@@ -20,7 +20,7 @@ from prism_gateway.e2b.users import HOME, LOCKED, SUDOERS, USER
 #: The directory for uploaded files during a build. Images do not get this directory.
 _UPLOADS: Final = f"{HIDDEN}/uploads"
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-_VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_VARIABLE: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]*")
 _MODE: Final = re.compile(r"[0-7]{3,4}")
 _OWNER: Final = re.compile(r"[A-Za-z0-9._-]{1,64}(:[A-Za-z0-9._-]{1,64})?")
 #: A template with more steps is refused.

@@ -187,7 +187,7 @@ async def fetch_uploads(
         sandbox = SandboxRef(connection, record.id)
         if await files.find(sandbox, _FILES) is None:
             continue
-        for entry in await files.list_directory(sandbox, _FILES):
+        for entry in await files.list_directory(sandbox, _FILES, bytes_max=_STATE_BYTES_MAX):
             name = posixpath.basename(entry.path)
             if name not in missing:
                 continue

@@ -22,7 +22,9 @@ from prism_contract.errors import (
     NotFoundError,
     PrismError,
 )
+from prism_contract.limits import MIB
 from prism_contract.names import shorten
+from prism_daemon_base import loop_turns
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.fields import (
     charge,
@@ -44,7 +46,9 @@ _TYPES: Final = {
     pb.FILE_TYPE_SYMLINK: "symlink",
 }
 #: Maximum number of entries in a recursive listing.
-_ENTRIES_MAX: Final = 10_000
+_ENTRIES_MAX: Final = 100_000
+#: Size of the entries of one directory, which the gateway holds in memory.
+_DIRECTORY_BYTES_MAX: Final = 16 * MIB
 #: The highest id of a user or group in a sandbox. A larger one is refused.
 _ID_MAX: Final = 65_535
 #: All permissions, with setuid, setgid and the sticky bit. A larger mode is refused.
@@ -223,14 +227,20 @@ class VolumeContents:
             path, levels_left = waiting.pop(0)
             children: list[pb.FileInfo] = []
             with nullcontext() if path == file.path else ignore_missing_file():
-                children = await files.list_directory(file.sandbox, path)
+                children = await files.list_directory(
+                    file.sandbox, path, bytes_max=_DIRECTORY_BYTES_MAX
+                )
             entries += children
             if len(entries) > _ENTRIES_MAX:
                 raise RefusedError(400, f"more than {_ENTRIES_MAX} entries; use a lower depth")
             if levels_left > 1:
                 directories = (each for each in children if each.type == pb.FILE_TYPE_DIRECTORY)
                 waiting += [(each.path, levels_left - 1) for each in directories]
-        return JSONResponse([_describe(each) for each in entries])
+        described = []
+        for entry in entries:
+            described.append(_describe(entry))
+            await loop_turns.checkpoint()
+        return JSONResponse(described)
 
     async def _make_directory(self, request: Request) -> Response:
         file = await self._open(request)

@@ -24,11 +24,16 @@ VALUES: dict[Callable[[Any, str], Any], tuple[list[Any], list[Any]]] = {
         ],
     ),
     names.validate_env: (
-        [{"A": "é" * ((limits.ENV_BYTES_MAX - 3) // 2)}],
         [
-            *({key: "v"} for key in ("", "1A", "A B", "A=")),
+            dict.fromkeys("AB", "x" * (limits.ARGUMENT_BYTES_MAX - 2)),
+            dict.fromkeys(("discovery.type", "log-level", "Shop:Title", "1A", "A B", "é"), "v"),
+            {f"K{number}": "" for number in range(limits.ENV_ENTRIES_MAX)},
+        ],
+        [
+            *({key: "v"} for key in ("", "A\0", "A\x1b", "A\n", "A=")),
             {"A" * 70_000: "\0"},
-            {"A": "x" * limits.ENV_BYTES_MAX},
+            {"A": "é" * (limits.ARGUMENT_BYTES_MAX // 2)},
+            dict.fromkeys("ABC", "x" * (limits.ENV_BYTES_MAX // 3)),
             {f"K{number}": "" for number in range(limits.ENV_ENTRIES_MAX + 1)},
         ],
     ),

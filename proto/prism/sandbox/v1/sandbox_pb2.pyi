@@ -1375,7 +1375,9 @@ class SandboxSpec(_message.Message):
 
     @_builtins.property
     def env(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Environment variables of all commands, up to 64 KiB in total."""
+        """Environment variables of all commands, up to 256 KiB in total. A name can have all printable
+        characters except `=`.
+        """
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -4529,6 +4531,8 @@ class ListFilesRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     WITH_ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     path: _builtins.str
@@ -4537,6 +4541,12 @@ class ListFilesRequest(_message.Message):
     """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     with_attributes: _builtins.bool
     """Whether to return extended attributes."""
+    page_size: _builtins.int
+    """Maximum number of entries in the response. A page has at most 10,000, and may have fewer. With
+    0, a directory that does not fit into one page fails with the reason TOO_MANY_FILES.
+    """
+    page_token: _builtins.str
+    """`next_page_token` of the previous response."""
     def __init__(
         self,
         *,
@@ -4544,10 +4554,12 @@ class ListFilesRequest(_message.Message):
         path: _builtins.str = ...,
         user: _builtins.str = ...,
         with_attributes: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "sandbox", b"sandbox", "user", b"user", "with_attributes", b"with_attributes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "path", b"path", "sandbox", b"sandbox", "user", b"user", "with_attributes", b"with_attributes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4560,6 +4572,11 @@ class ListFilesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     FILES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Token for the next page; empty on the last page. An entry that exists during all calls is in
+    exactly one page.
+    """
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileInfo]:
         """The entries, in order of their names."""
@@ -4568,10 +4585,11 @@ class ListFilesResponse(_message.Message):
         self,
         *,
         files: _abc.Iterable[Global___FileInfo] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "next_page_token", b"next_page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

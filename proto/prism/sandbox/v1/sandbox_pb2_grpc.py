@@ -432,7 +432,7 @@ class SandboxServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListFiles(self, request, context):
-        """Lists the entries of a directory. The directory can have up to 10,000 entries.
+        """Lists the entries of a directory, which can have up to 1,000,000.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -150,7 +150,7 @@ class SandboxServiceStub:
     only when the client has ended the stream normally; an interrupted stream changes nothing.
     """
     ListFiles: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]
-    """Lists the entries of a directory. The directory can have up to 10,000 entries."""
+    """Lists the entries of a directory, which can have up to 1,000,000."""
     WatchFiles: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.WatchFilesRequest, _sandbox_pb2.WatchFilesResponse]
     """Streams the changes in a directory. The first response has no events: it says that the watch is
     active, so a client that lists the directory after it misses nothing.
@@ -295,7 +295,7 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     only when the client has ended the stream normally; an interrupted stream changes nothing.
     """
     ListFiles: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]  # type: ignore[assignment]
-    """Lists the entries of a directory. The directory can have up to 10,000 entries."""
+    """Lists the entries of a directory, which can have up to 1,000,000."""
     WatchFiles: _aio.UnaryStreamMultiCallable[_sandbox_pb2.WatchFilesRequest, _sandbox_pb2.WatchFilesResponse]  # type: ignore[assignment]
     """Streams the changes in a directory. The first response has no events: it says that the watch is
     active, so a client that lists the directory after it misses nothing.
@@ -605,7 +605,7 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _sandbox_pb2.ListFilesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.ListFilesResponse, _abc.Awaitable[_sandbox_pb2.ListFilesResponse]]:
-        """Lists the entries of a directory. The directory can have up to 10,000 entries."""
+        """Lists the entries of a directory, which can have up to 1,000,000."""
 
     @_abc_1.abstractmethod
     def WatchFiles(

@@ -352,19 +352,27 @@ class ListSnapshotFilesRequest(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     snapshot: _builtins.str
     """Name of the snapshot."""
     path: _builtins.str
     """Path of the directory; see ReadSnapshotFileRequest."""
+    page_size: _builtins.int
+    """Maximum number of entries in the response; see ListFilesRequest."""
+    page_token: _builtins.str
+    """`next_page_token` of the previous response."""
     def __init__(
         self,
         *,
         snapshot: _builtins.str = ...,
         path: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "path", b"path", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

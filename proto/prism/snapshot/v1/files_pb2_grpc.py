@@ -79,7 +79,7 @@ class SnapshotFileServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListSnapshotFiles(self, request, context):
-        """Lists a directory of a snapshot, with up to 10,000 entries. Owners and groups are numbers.
+        """Lists a directory of a snapshot, like ListFiles. Owners and groups are numbers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -51,7 +51,7 @@ class SnapshotFileServiceStub:
     ReadSnapshotFile: _grpc.UnaryStreamMultiCallable[_files_pb2.ReadSnapshotFileRequest, _sandbox_pb2.ReadFileResponse]
     """Reads a regular file of a snapshot."""
     ListSnapshotFiles: _grpc.UnaryUnaryMultiCallable[_files_pb2.ListSnapshotFilesRequest, _sandbox_pb2.ListFilesResponse]
-    """Lists a directory of a snapshot, with up to 10,000 entries. Owners and groups are numbers."""
+    """Lists a directory of a snapshot, like ListFiles. Owners and groups are numbers."""
     StatSnapshotFile: _grpc.UnaryUnaryMultiCallable[_files_pb2.StatSnapshotFileRequest, _sandbox_pb2.FileInfo]
     """Gets the attributes of a path in a snapshot. A symbolic link at its end is not followed."""
     ReadSnapshotArchive: _grpc.UnaryStreamMultiCallable[_files_pb2.ReadSnapshotArchiveRequest, _sandbox_pb2.ReadArchiveResponse]
@@ -74,7 +74,7 @@ class SnapshotFileServiceAsyncStub(SnapshotFileServiceStub):
     ReadSnapshotFile: _aio.UnaryStreamMultiCallable[_files_pb2.ReadSnapshotFileRequest, _sandbox_pb2.ReadFileResponse]  # type: ignore[assignment]
     """Reads a regular file of a snapshot."""
     ListSnapshotFiles: _aio.UnaryUnaryMultiCallable[_files_pb2.ListSnapshotFilesRequest, _sandbox_pb2.ListFilesResponse]  # type: ignore[assignment]
-    """Lists a directory of a snapshot, with up to 10,000 entries. Owners and groups are numbers."""
+    """Lists a directory of a snapshot, like ListFiles. Owners and groups are numbers."""
     StatSnapshotFile: _aio.UnaryUnaryMultiCallable[_files_pb2.StatSnapshotFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Gets the attributes of a path in a snapshot. A symbolic link at its end is not followed."""
     ReadSnapshotArchive: _aio.UnaryStreamMultiCallable[_files_pb2.ReadSnapshotArchiveRequest, _sandbox_pb2.ReadArchiveResponse]  # type: ignore[assignment]
@@ -118,7 +118,7 @@ class SnapshotFileServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _files_pb2.ListSnapshotFilesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.ListFilesResponse, _abc.Awaitable[_sandbox_pb2.ListFilesResponse]]:
-        """Lists a directory of a snapshot, with up to 10,000 entries. Owners and groups are numbers."""
+        """Lists a directory of a snapshot, like ListFiles. Owners and groups are numbers."""
 
     @_abc_1.abstractmethod
     def StatSnapshotFile(

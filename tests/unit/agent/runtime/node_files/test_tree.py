@@ -19,7 +19,12 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.turns import ProjectWork
-from prism_contract.errors import DiskFullError, NotFoundError, WrongStateError
+from prism_contract.errors import (
+    DiskFullError,
+    InvalidArgumentError,
+    NotFoundError,
+    WrongStateError,
+)
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.archive.system import redirected
 from prism_formats.checkpoints import StoppedError
@@ -204,10 +209,34 @@ def test_a_list_that_is_too_large_does_not_blame_the_number_of_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").touch()
+    (tmp_path / "other").touch()
     monkeypatch.setattr(limits, "LIST_BYTES_MAX", 10)
     files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
     with contextlib.closing(files), pytest.raises(WrongStateError, match="10 bytes at most"):
         files.list_directory("/", False)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("LIST_ENTRIES_MAX", 2), ("LIST_BYTES_MAX", 10)])
+def test_pages_have_each_lasting_file_once_while_the_directory_changes(
+    limit: str, value: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "edcba":
+        (tmp_path / name).touch()
+    monkeypatch.setattr(limits, limit, value)
+    with contextlib.closing(
+        SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+    ) as files:
+        pages = [files.list_directory("/", False, 100)]
+        while token := pages[-1].next_page_token:
+            (tmp_path / pages[-1].files[-1].path[1:]).unlink()
+            pages.append(files.list_directory("/", False, 100, token))
+        assert len(pages) > 2
+        assert [it.path for page in pages for it in page.files] == ["/a", "/b", "/c", "/d", "/e"]
+        monkeypatch.setattr(limits, "DIRECTORY_ENTRIES_MAX", 0)
+        with pytest.raises(WrongStateError, match=r"to list \(0 at most"):
+            files.list_directory("/", False, 100)
+        with pytest.raises(InvalidArgumentError, match="page_token"):
+            files.list_directory("/", False, 100, "é")
 
 
 def _unpack(root: Path, path: Path, *entries: Entry, as_edits: bool) -> list[str]:

@@ -9,8 +9,11 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.api.execs import validate_start
+from prism_agent.runtime.guest import User
+from prism_agent.sandboxes.execs.context import ExecContext
+from prism_agent.sandboxes.execs.session import in_session
 from prism_contract.errors import InvalidArgumentError
-from tests.unit.agent.sandboxes.execs.shells import PATH, Session, run_in_one_shell
+from tests.unit.agent.sandboxes.execs.shells import ENVIRONMENT, PATH, Session, run_in_one_shell
 
 ALL_SHELLS = pytest.mark.parametrize("shell", ["bash", "dash", "busybox sh"])
 
@@ -265,6 +268,17 @@ def test_only_the_changes_of_commands_are_saved(tmp_path: Path, shell: str) -> N
     assert run("echo $A $B ${C-none} $OLD $PWD") == "1 1 none new /usr\n[0]"
     assert (tmp_path / "0/main").stat().st_ino == inode
     assert {*re.findall(r"__prism_(\w+)", run.saved())} == {"options", "is_loaded"}
+
+
+def test_programs_get_variables_that_dash_drops_and_any_number_of_them(tmp_path: Path) -> None:
+    # Together, these names are longer than one variable can be.
+    many = {f"V{number}".ljust(1000, "_"): "1" for number in range(200)}
+    command = "printenv a.b log-level; env | grep -c '^V[0-9]'"
+    start = pb.ExecStart(session="main", command=command, env={"log-level": "it's 2"})
+    context = ExecContext(User(0, 0), "/", {**ENVIRONMENT, **many, "a.b": "1"}, {})
+    start = in_session(start, context, [], None, str(tmp_path))
+    env = {**context.environment, **start.env}
+    assert subprocess.check_output(start.argv[:], env=env, text=True) == "1\nit's 2\n200\n"
 
 
 def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
