@@ -1,6 +1,7 @@
 """The script of shell sessions, in the shells of this machine."""
 
 import re
+import subprocess
 import venv
 from pathlib import Path
 from typing import Any
