@@ -75,7 +75,8 @@ async def test_root_writes_to_a_directory_that_its_owner_cannot_reach(
 
 
 async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:
-    call = call_with(Mock(files=[DIRECTORY]), NotFoundError("gone", reason="FILE_NOT_FOUND"))
+    page = pb.ListFilesResponse(files=[DIRECTORY])
+    call = call_with(page, NotFoundError("gone", reason="FILE_NOT_FOUND"))
     listed = await filesystem.list_directory(call, {"path": "/", "depth": 2})
     assert [each["path"] for each in listed["entries"]] == ["/a"]
 
