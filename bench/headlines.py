@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import psutil
 
+import bench
 import prism_cli.bench
 from bench.clusters import CALL_TIMEOUT_S, SimulatedAgents
 from bench.faults import processor_s
@@ -54,6 +55,25 @@ _EPISODE_TIME_SCALE: Final = 0.05
 _EPISODE_STEP_SCALE: Final = 0.25
 #: Two of the eight episodes from this number on have an install, as in a long run.
 _FIRST_EPISODE: Final = 6
+#: Cases of `bench.matrix`: the job, its size, how many run at once, and the interfaces.
+_MATRIX_CASES: Final = (
+    ("life", 1, 16, ("sdk",)),
+    ("exec", 1, 1, ("cli",)),
+    ("session", 1, 1, ("sdk",)),
+    ("lines", 5000, 1, ("sdk",)),
+    ("write", 1000, 1, ("sdk",)),
+    ("write", 32 << 20, 1, ("sdk", "rest")),
+    ("stdin", 32 << 20, 1, ("cli",)),
+    ("read", 32 << 20, 1, ("sdk", "e2b")),
+    ("copy-in", 1000, 1, ("cli",)),
+    ("copy-out", 1000, 1, ("cli",)),
+    ("write-many", 100, 1, ("e2b",)),
+    ("patch", 300, 1, ("sdk",)),
+    ("snapshot", 50, 1, ("sdk",)),
+)
+_MATRIX_TURNS: Final = 2
+#: In each turn, a job is repeated until it has taken this long.
+_MATRIX_TURN_S: Final = 0.1
 
 
 class _Meter:
@@ -205,6 +225,30 @@ def _one_node(meter: _Meter, size: Size) -> Steps:
         prism.snapshots.delete(each)
 
 
+def _interfaces(meter: _Meter, directory: Path, size: Size) -> Steps:
+    # Both sides get the jobs of this checkout.
+    bench.__path__ = [str(Path(__file__).parent), *bench.__path__]
+    from bench.matrix.jobs import JOBS
+    from bench.matrix.lab import open_sides
+
+    directory.mkdir()
+    jobs = {each.name: each for each in JOBS}
+    names = ("cli", "rest", "e2b")
+    with open_sides(directory, meter.leader.api, meter.token, "host", names) as sides:
+        for name, amount, count, interfaces in _MATRIX_CASES:
+            chosen = [each for each in sides if each.name in interfaces]
+            job = jobs[name](size.limit(amount), [*sides[:2], *chosen])
+            label = f"{name}-{amount * count}" if amount * count > 1 else name
+            with job.prepared():
+                yield {}
+                for side in chosen * _MATRIX_TURNS:
+                    took_s = [job.time_s(side, size.limit(count))]
+                    while sum(took_s) < _MATRIX_TURN_S:
+                        took_s.append(job.time_s(side, size.limit(count)))
+                    yield {f"{side.name}-{label}": {"p50_ms": 1e3 * statistics.median(took_s)}}
+    yield {}
+
+
 def _episodes(meter: _Meter, size: Size) -> Steps:
     target = meter.target
     prism = meter.target.async_prism
@@ -248,6 +292,7 @@ def _real(control: Cluster, directory: Path, image: str, size: Size) -> Steps:
         control.leader().wait_for_nodes(1)
         meter = _Meter(control, first.pid)
         yield from _one_node(meter, size)
+        yield from _interfaces(meter, directory / "clients", size)
 
         def first_command(image: str, node: str) -> None:
             options = {"node_selector": {"name": node}, "wait_for_node": True}
