@@ -38,7 +38,7 @@ class Handler(socketserver.StreamRequestHandler):
         self.wfile.write(bytes(int(self.rfile.readline() or 0)))
 socketserver.ThreadingTCPServer.request_queue_size = 128
 server = socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Handler)
-print(flush=True)
+print("listening", flush=True)
 server.serve_forever()
 """
 
@@ -202,7 +202,9 @@ class Forward(Job):
         arguments = ("-c", SERVER, str(self.port))
         inside = self.sdk.sandbox.start_exec(["python3", *arguments])
         stack.callback(inside.kill)
-        next(inside.lines())
+        lines = inside.lines()
+        stack.callback(lines.close)
+        assert next(lines) == "listening"
         outside = subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE)
         stack.enter_context(outside)
         stack.callback(outside.kill)

@@ -103,7 +103,8 @@ def _receive(address: str, size: int) -> bytes:
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
         connection.sendall(b"%d\n" % size)
-        return b"".join(iter(partial(connection.recv, _READ_BYTES), b""))
+        with connection.makefile("rb") as stream:
+            return stream.read(size)
 
 
 # ── the SDK ──
