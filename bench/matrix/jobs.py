@@ -311,7 +311,8 @@ class Patch(Job):
     def prepare(self, stack: contextlib.ExitStack) -> None:
         for place in self.places:
             place.shell(
-                f"mkdir -p repo/src; cd repo; seq -f '**/f%g' 2 2 {2 * self.size} >.gitignore; "
+                "mkdir -p repo/src repo/.git; cd repo; echo 'ref: refs/heads/main' >.git/HEAD; "
+                f"seq -f '**/f%g' 2 2 {2 * self.size} >.gitignore; "
                 f"for each in $(seq {self.size}); do echo $each >src/f$each; done"
             )
 
