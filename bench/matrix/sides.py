@@ -546,7 +546,7 @@ class Bare(Side):
         self.copy_in(Path(path), str(target))
 
     def count(self, path: str) -> int:
-        return len([each.stat() for each in os.scandir(path)])
+        return program("ls", "-l", path).count(b"\n") - 1  # without the line "total"
 
     def fetch(self, port: int, size: int) -> bytes:
         return _receive(f"127.0.0.1:{port}", size)
