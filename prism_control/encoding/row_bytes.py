@@ -15,7 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits
 from prism_control.encoding.rows import sandbox_proto, spec_proto, timestamp
-from prism_control.state.model import SAVING_STATES, SandboxRow, SandboxState
+from prism_control.state.model import SAVING_STATES, DesiredState, SandboxRow, SandboxState
 from prism_control.state.specs import Spec
 
 #: Size of the cache for encoded specs. Each takes at most 100 KiB.
@@ -66,6 +66,8 @@ _STATES: Final = {
     state: _encoded(sandbox_pb2.Sandbox(state=sandbox_pb2.SandboxState.ValueType(state.public)))
     for state in SandboxState
 }
+_STAYS_PAUSED: Final = _encoded(sandbox_pb2.Sandbox(stays_paused=True))
+_PAUSED: Final = DesiredState.PAUSED
 
 
 @functools.lru_cache(maxsize=_SPECS_MAX)
@@ -133,6 +135,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
             or row.saved is not None
             or row.state in SAVING_STATES
             or row.recovery is not None
+            or row.transition is not None
             # Never true for ids and names of the current release.
             or len(id_and_name) > _LENGTH_MAX
             or not id_and_name.isascii()
@@ -154,6 +157,8 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
                 f"{placement_text}"
                 f"{_times(row.create_ms, row.schedule_ms, row.ready_ms, row.end_ms, row.expire_ms)}"
             )
+            if row.desired is _PAUSED:
+                text += _STAYS_PAUSED
             if row.image_digest:
                 text += _image_digest(row.image_digest)
             if row.project:

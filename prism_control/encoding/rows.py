@@ -13,11 +13,13 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.image_names import SHARED, SNAPSHOT, add_owner, split_owner, without_owner
 from prism_control.scheduler.assignments import needs_spec
 from prism_control.state.model import (
+    IDLE_TIMEOUT,
     NO_SUITABLE_NODE,
     NODE_DRAINED,
     PREEMPTED,
     DesiredState,
     SandboxRow,
+    SandboxState,
     image_to_start_from,
     is_recovering_from_history,
     is_saved_or_saving,
@@ -232,6 +234,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.wait_reason = row.wait_reason
     if row.preemption:
         proto.preemption = row.preemption
+    if _stays_paused(row):
+        proto.stays_paused = True
     if row.memory_format:
         proto.can_save_memory = True
         proto.has_saved_memory = is_saved_or_saving(row)
@@ -251,6 +255,14 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
             node_id=refusal.node_id, node_name=refusal.node_name, reason=refusal.reason
         )
     return proto
+
+
+def _stays_paused(row: SandboxRow) -> bool:
+    if row.transition is not None and row.transition.stays_paused:
+        return True
+    is_saved = row.state is SandboxState.SAVED and row.saved is not None
+    is_paused = is_saved or row.state is SandboxState.SAVING or row.desired is DesiredState.PAUSED
+    return is_paused and row.reason != IDLE_TIMEOUT
 
 
 def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.Assignment:

@@ -83,6 +83,8 @@ def is_pausing(sandbox: pb.Sandbox) -> bool:
 
 def is_paused(sandbox: pb.Sandbox) -> bool:
     """Return whether E2B's clients see a sandbox as "paused". All others are "running"."""
+    if sandbox.stays_paused:
+        return True
     if sandbox.state == pb.SANDBOX_STATE_LOST:
         # Its earlier state is unknown. Clients expect a pause at any time if a timeout causes it.
         record = read_record(sandbox.spec.labels)
@@ -130,16 +132,15 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
     0 keeps it for ever. If a paused sandbox had no retention period, the new one begins now.
     """
     label = retention_label(retention_s)
-    is_retained = sandbox.state in PAUSED_STATES
+    is_retained = sandbox.state in PAUSED_STATES or sandbox.stays_paused
     pause_time = datetime.now(UTC)
     if retention_s and sandbox.HasField("expire_time"):
         old_retention = _retention_of(sandbox) or _UNLABELLED_RETENTION
         pause_time = min(to_datetime(sandbox.expire_time) - old_retention, pause_time)
         start = max(to_datetime(sandbox.create_time), to_datetime(sandbox.ready_time))
         # If another API has paused the sandbox, its expiry time is still the end of its timeout.
-        is_retained = (
-            sandbox.state != pb.SANDBOX_STATE_READY and pause_time > start - _CLOCK_SKEW_TOLERANCE
-        )
+        is_down = sandbox.state != pb.SANDBOX_STATE_READY or sandbox.stays_paused
+        is_retained = is_down and pause_time > start - _CLOCK_SKEW_TOLERANCE
     if not is_retained:
         changes = pb.UpdateSandboxRequest(labels=label)
         await sandboxes.update(for_client(connection, sandbox), changes)
@@ -223,16 +224,18 @@ def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
     return end if end > ready else ready + timedelta(seconds=record.pause_s)
 
 
-async def set_timeout_deadline(connection: Connection, sandbox: pb.Sandbox, end: datetime) -> None:
-    """Change when the timeout of a sandbox ends."""
-    if not read_record(sandbox.spec.labels).pause_s:
-        changed = await _set_expiration(connection, sandbox, end, awaits_timeout_label(False))
-        if changed.state in PAUSED_STATES and not is_asleep(changed):
-            # Another client has paused it meanwhile, and the timeout would delete it.
-            await retain(connection, changed)
-        return
-    deletion = _deletion_time(sandbox, end)
-    await _set_expiration(connection, sandbox, deletion, end_label(end.timestamp()))
+async def set_timeout_deadline(
+    connection: Connection, sandbox: pb.Sandbox, end: datetime
+) -> pb.Sandbox:
+    """Change when the timeout of a sandbox ends. Return the sandbox at the time of the change."""
+    if read_record(sandbox.spec.labels).pause_s:
+        deletion = _deletion_time(sandbox, end)
+        return await _set_expiration(connection, sandbox, deletion, end_label(end.timestamp()))
+    changed = await _set_expiration(connection, sandbox, end, awaits_timeout_label(False))
+    if is_paused(changed) and not is_asleep(changed):
+        # Another client has paused it meanwhile, and the timeout would delete it.
+        await retain(connection, changed)
+    return changed
 
 
 async def _set_expiration(

@@ -35,7 +35,7 @@ class Lab:
         self.agents = {name: cluster.agents[name] for name in ("one", "two")}
         #: The node with the sandboxes, and the one that is cordoned until the next fault.
         self.nodes = ["one", "two"]
-        self._connection = connection
+        self.connection = connection
 
     async def call(self, method: str, **fields: Any) -> Any:
         return await asyncio.to_thread(self.control.call, method, **fields)
@@ -90,7 +90,7 @@ class Lab:
         name, other = self.nodes
         await self.call("UncordonNode", node=other)
         if is_drain:
-            await faults.drain_node(self.agents[name], self._connection)
+            await faults.drain_node(self.agents[name], self.connection)
         else:
             await self.call("CordonNode", node=name)
         self.nodes.reverse()

@@ -1,6 +1,7 @@
 """The REST API of E2B: a handler for each path."""
 
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -72,6 +73,8 @@ from prism_gateway.responses import RefusedError, http_status
 
 #: The largest `count` of a fork. A larger one is refused.
 _FORKS_MAX: Final = 100
+#: Attempts of `connect`. A drain or another client can stop a sandbox right after its resume.
+_RESUMES_MAX: Final = 3
 #: Allowed clock skew of a client that asks for the measurements up to the present.
 _CLOCK_SKEW_S: Final = 30
 
@@ -172,62 +175,36 @@ class SandboxApi:
         connection = self._connect(request)
         fields = await read_fields(request, connection)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S
-        keeps_memory = get_flag(fields, "memory")
+        keeps_memory = get_flag(fields, "memory") is not False
         auto_pause = get_flag(fields, "autoPause")
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
-        sandbox = await get_sandbox(connection, request.path_params["id"])
-        if has_moved := is_moving(sandbox):
-            # Otherwise a paused sandbox is frozen again on its new node, and calls can meet that.
-            with suppress(WrongStateError):  # control nodes that are not upgraded
-                await sandboxes.start(for_client(connection, sandbox))
-            sandbox = await get_after_move(connection, sandbox.id)
-        if is_pausing(sandbox):
-            # The cluster refuses a start until the stop has finished.
-            await wait_until(
-                connection,
-                sandbox,
-                pb.SANDBOX_STATE_STOPPED,
-                is_enough=lambda it: not is_pausing(it),
-            )
-            sandbox = await get_after_move(connection, sandbox.id)
-        record = read_record(sandbox.spec.labels)
-        if auto_pause not in (None, bool(record.pause_s)):
-            raise InvalidArgumentError(
-                "autoPause: cannot change; choose it when you create a sandbox", field="autoPause"
-            )
-        handle = AsyncSandbox(connection, sandbox)
-        is_running = sandbox.state == pb.SANDBOX_STATE_READY
-        sizes: SandboxOptions = {}
-        if "cpuCount" in fields or "memoryMB" in fields:
-            program = (
-                await find_template_settings(connection.to(sandbox), sandbox.spec.image)
-                or TemplateSettings()
-            )
-            sizes = program.parse_limits(fields)
-        if sandbox.has_saved_memory and keeps_memory is False:
-            # Stop the sandbox first, because the limits of saved programs cannot change.
-            await handle.stop()
-        if sizes:
-            await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
-        has_programs = sandbox.state == pb.SANDBOX_STATE_PAUSED or sandbox.has_saved_memory
-        if has_programs and keeps_memory is not False:
-            await handle.resume()
-        elif sandbox.state in PAUSED_STATES:
-            # A needless stop could end the commands of a client that has connected meanwhile.
-            if sandbox.state == pb.SANDBOX_STATE_PAUSED:
-                await handle.stop()
-            await handle.start()
-        elif has_moved or (sandbox.recoveries and record.awaits_timeout):
-            # A paused sandbox is READY for a moment on its new node. This cancels the next pause.
-            await handle.resume()
-        end = datetime.now(UTC) + timedelta(seconds=timeout_s)
-        # An earlier attempt may have resumed the sandbox, and then failed.
-        if not is_running or record.awaits_timeout or (timeout_end_of(sandbox) or end) < end:
-            await set_timeout_deadline(connection, sandbox, end)
-        return JSONResponse(
-            await describe_access(connection, sandbox, self._settings), 200 if is_running else 201
-        )
+        was_running = True
+        for _ in range(_RESUMES_MAX):
+            sandbox = await _get_settled(connection, request.path_params["id"])
+            record = read_record(sandbox.spec.labels)
+            if auto_pause not in (None, bool(record.pause_s)):
+                raise InvalidArgumentError(
+                    "autoPause: cannot change; choose it when you create a sandbox",
+                    field="autoPause",
+                )
+            was_running = was_running and _runs(sandbox)
+            try:
+                await _make_run(connection, sandbox, fields, keeps_memory=keeps_memory)
+            except WrongStateError:
+                if (await get_sandbox(connection, sandbox.id)).state == sandbox.state:
+                    raise
+                continue  # a drain has come first
+            end = datetime.now(UTC) + timedelta(seconds=timeout_s)
+            # An earlier attempt may have resumed the sandbox, and then failed.
+            is_short = record.awaits_timeout or (timeout_end_of(sandbox) or end) < end
+            if is_short or not was_running:
+                changed = await set_timeout_deadline(connection, sandbox, end)
+                if not _runs(changed):
+                    continue
+            access = await describe_access(connection, sandbox, self._settings)
+            return JSONResponse(access, 200 if was_running else 201)
+        raise RefusedError(503, f"sandbox {sandbox.id} does not keep running; try again")
 
     async def _set_timeout(self, request: Request) -> Response:
         connection = self._connect(request)
@@ -334,6 +311,57 @@ class SandboxApi:
         ):
             measured = []  # there are only measurements of the present
         return JSONResponse(measured)
+
+
+def _runs(sandbox: pb.Sandbox) -> bool:
+    return sandbox.state == pb.SANDBOX_STATE_READY and not sandbox.stays_paused
+
+
+async def _get_settled(connection: Connection, sandbox_id: str) -> pb.Sandbox:
+    """Return a sandbox that is about to be resumed, when its move or its stop has ended."""
+    sandbox = await get_sandbox(connection, sandbox_id)
+    if is_moving(sandbox):
+        # Otherwise a paused sandbox is frozen again on its new node, and calls can meet that.
+        with suppress(WrongStateError):  # control nodes that are not upgraded
+            await sandboxes.start(for_client(connection, sandbox))
+        sandbox = await get_after_move(connection, sandbox.id)
+    if is_pausing(sandbox):
+        # The cluster refuses a start until the stop has finished.
+        await wait_until(
+            connection, sandbox, pb.SANDBOX_STATE_STOPPED, is_enough=lambda it: not is_pausing(it)
+        )
+        sandbox = await get_after_move(connection, sandbox.id)
+    return sandbox
+
+
+async def _make_run(
+    connection: Connection, sandbox: pb.Sandbox, fields: Mapping[str, Any], *, keeps_memory: bool
+) -> None:
+    """Give a sandbox the limits in a request, and wait until it runs."""
+    handle = AsyncSandbox(connection, sandbox)
+    sizes: SandboxOptions = {}
+    if "cpuCount" in fields or "memoryMB" in fields:
+        program = await find_template_settings(connection.to(sandbox), sandbox.spec.image)
+        sizes = (program or TemplateSettings()).parse_limits(fields)
+    if sandbox.has_saved_memory and not keeps_memory:
+        # Stop the sandbox first, because the limits of saved programs cannot change.
+        await handle.stop()
+    if sizes:
+        await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
+    is_ready = sandbox.state == pb.SANDBOX_STATE_READY
+    is_frozen = sandbox.state == pb.SANDBOX_STATE_PAUSED or (is_ready and sandbox.stays_paused)
+    if (is_frozen or sandbox.has_saved_memory) and keeps_memory:
+        await handle.resume()
+    elif is_frozen or sandbox.has_saved_memory or sandbox.state in PAUSED_STATES:
+        # A needless stop could end the commands of a client that has connected meanwhile.
+        if is_frozen:
+            await handle.stop()
+        await handle.start()
+    elif not is_ready:
+        await wait_until(connection, sandbox, pb.SANDBOX_STATE_READY)
+    elif sandbox.epoch > 1 and read_record(sandbox.spec.labels).awaits_timeout:
+        # Control nodes that are not upgraded do not say that they will pause a moved sandbox again.
+        await handle.resume()
 
 
 def _fork_failure(error: PrismError) -> dict[str, Any]:

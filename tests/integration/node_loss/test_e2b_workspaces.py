@@ -2,12 +2,15 @@
 
 import asyncio
 import json
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.watching import watch
+from prism_gateway.e2b.lifecycle import is_paused
 from tests import needs
 from tests.integration.node_loss.rounds import RESTORES
 from tests.rigs import faults
@@ -56,6 +59,28 @@ async def test_the_files_of_a_cell_and_of_a_pause_outlive_the_node(
             read = partial(gateway.request, "GET", "/files?path=log", headers=paused.headers())
             assert b"was restarted" in read().body
             assert b"/?seen" in read().body
+
+
+async def test_a_paused_sandbox_counts_as_paused_on_its_whole_way_to_another_node(
+    tmp_path: Path, slack: int
+) -> None:
+    async with run_lab(tmp_path, slack) as lab:
+        with run_gateway(lab.control.api, prelude=RESTORES) as gateway:
+            paused = gateway.create()
+            path = f"/sandboxes/{paused.id}"
+            assert gateway.api("POST", f"{path}/pause", {}).status == 204
+            before = await lab.call("GetSandbox", sandbox=paused.id)
+            await lab.strike("drain")
+            request = pb.WatchSandboxesRequest(sandbox=before.id, revision=before.revision)
+            async with aclosing(watch(lab.connection, request)) as changes:
+                async for seen in changes:
+                    assert is_paused(seen), seen
+                    if seen.epoch > before.epoch and seen.state == pb.SANDBOX_STATE_PAUSED:
+                        break
+            assert gateway.api("POST", f"{path}/connect", {}).status == 201
+            after = await lab.call("GetSandbox", sandbox=paused.id)
+            assert not is_paused(after)
+            assert after.HasField("expire_time")
 
 
 async def test_a_sandbox_whose_node_is_away_is_never_not_found(tmp_path: Path, slack: int) -> None:

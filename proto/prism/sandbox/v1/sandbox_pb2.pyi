@@ -1604,6 +1604,7 @@ class Sandbox(_message.Message):
     LOST_PROGRAMS_FIELD_NUMBER: _builtins.int
     WAIT_REASON_FIELD_NUMBER: _builtins.int
     LAST_ACTIVITY_TIME_FIELD_NUMBER: _builtins.int
+    STAYS_PAUSED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
@@ -1662,6 +1663,11 @@ class Sandbox(_message.Message):
     wait_reason: _builtins.str
     """Stable code for the `message` of a PENDING or QUEUED sandbox, if there is one: CLUSTER_FULL,
     NO_SUITABLE_NODE, NODE_GROUP_CANNOT_GROW or NODE_DRAINED.
+    """
+    stays_paused: _builtins.bool
+    """Whether a client has paused the sandbox, and no client has resumed it since. Also true while
+    `state` does not show that: during the pause, and on the way to another node, where the sandbox
+    is READY for a moment. False for a pause that `on_idle` has caused.
     """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
@@ -1755,10 +1761,11 @@ class Sandbox(_message.Message):
         lost_programs: _abc.Iterable[_builtins.str] | None = ...,
         wait_reason: _builtins.str = ...,
         last_activity_time: _timestamp_pb2.Timestamp | None = ...,
+        stays_paused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_activity_time", b"last_activity_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "restored_step", b"restored_step", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "epoch", b"epoch", "expire_time", b"expire_time", "explanation", b"explanation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_activity_time", b"last_activity_time", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "epoch", b"epoch", "expire_time", b"expire_time", "explanation", b"explanation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_activity_time", b"last_activity_time", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "stays_paused", b"stays_paused", "usage", b"usage", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__restored_step: _TypeAlias = _typing.Literal["restored_step"]  # noqa: Y015
     _WhichOneofArgType__restored_step: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step"]  # noqa: Y015

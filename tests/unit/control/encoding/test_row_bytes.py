@@ -13,6 +13,8 @@ from prism_control.state.model import (
     Recovery,
     SandboxRow,
     SandboxState,
+    Source,
+    Transition,
 )
 from prism_control.state.specs import Spec
 from tests.unit.memory import items_in
@@ -35,6 +37,8 @@ usual = {
     "name": st.sampled_from(["n", "n" * 63]),
     "spec": specs,
     "recovery": st.sampled_from([None, None, Recovery(step=3, count=1)]),
+    "desired": st.sampled_from(DesiredState),
+    "transition": st.sampled_from([None, None, Transition(Source.HISTORY, stays_paused=True)]),
     "project": st.sampled_from(["", "evals"]),
     "image_digest": st.sampled_from(["", "sha256:" + "0" * 64]),
     "node_id": st.sampled_from(["node-1", "n" * 200]),
@@ -117,10 +121,23 @@ def test_fields_of_sandbox_are_known() -> None:
         "preemption",
         "can_save_memory",
         "has_saved_memory",
+        "stays_paused",
         "image_digest",
         "restored_step",
         "recoveries",
     }
+
+
+def test_only_the_pause_of_a_client_stays() -> None:
+    running = row_of(1)
+    pausing = replace(running, desired=DesiredState.PAUSED)
+    way = Transition(Source.HISTORY, stays_paused=True)
+    moving = replace(running, state=SandboxState.STARTING, transition=way)
+    saving = replace(running, state=SandboxState.SAVING, desired=DesiredState.STOPPED)
+    idle = replace(pausing, state=SandboxState.PAUSED, reason="IDLE_TIMEOUT")
+    resuming = replace(running, state=SandboxState.PAUSED)
+    assert all(sandbox_proto(row).stays_paused for row in (pausing, moving, saving))
+    assert not any(sandbox_proto(row).stays_paused for row in (running, idle, resuming))
 
 
 def test_rows_that_do_not_fit_are_left_out() -> None:

@@ -83,13 +83,26 @@ async def test_a_sandbox_that_still_starts_does_not_pass_for_paused() -> None:
     assert raised.value.status == 503
 
 
+def handle_of(sandbox: pb.Sandbox, monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Return the handle that `connect` gets. Its `start` and `resume` make the sandbox run."""
+
+    def run() -> None:
+        sandbox.state = pb.SANDBOX_STATE_READY
+        sandbox.stays_paused = False
+
+    handle = AsyncMock()
+    handle.start.side_effect = handle.resume.side_effect = run
+    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
+    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    return handle
+
+
 async def test_connect_does_not_stop_a_sandbox_that_another_client_may_have_started(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    handle = AsyncMock()
-    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
-    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
-    await ask(pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED), f"POST {PATH}/connect")
+    stopped = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED)
+    handle = handle_of(stopped, monkeypatch)
+    await ask(stopped, f"POST {PATH}/connect")
     assert [call[0] for call in handle.method_calls] == ["start"]
 
 
@@ -101,9 +114,7 @@ async def test_connect_during_a_pause_waits_for_it_and_starts_the_sandbox(
     async def wait_until(*_: object, **__: object) -> None:
         sandbox.state = pb.SANDBOX_STATE_STOPPED
 
-    handle = AsyncMock()
-    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
-    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
+    handle = handle_of(sandbox, monkeypatch)
     monkeypatch.setattr(service, "wait_until", wait_until)
     await ask(sandbox, f"POST {PATH}/connect")
     assert [call[0] for call in handle.method_calls] == ["start"]
@@ -119,15 +130,48 @@ def recovering_paused_sandbox(state: pb.SandboxState) -> pb.Sandbox:
 async def test_connect_keeps_a_recovered_sandbox_from_being_paused_again(
     state: pb.SandboxState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handle = AsyncMock()
+    sandbox = recovering_paused_sandbox(state)
+    handle = handle_of(sandbox, monkeypatch)
     ready = recovering_paused_sandbox(pb.SANDBOX_STATE_READY)
-    if state != pb.SANDBOX_STATE_READY:
-        ready.recoveries = 0  # as after a drain
-    monkeypatch.setattr(service, "AsyncSandbox", lambda *_: handle)
-    monkeypatch.setattr(service, "may_run_programs", AsyncMock())
     monkeypatch.setattr(service, "get_after_move", AsyncMock(return_value=ready))
-    await ask(recovering_paused_sandbox(state), f"POST {PATH}/connect")
+    await ask(sandbox, f"POST {PATH}/connect")
     assert [call[0] for call in handle.method_calls] == ["resume"]
+
+
+async def test_a_moved_sandbox_counts_as_paused_before_it_is_frozen_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY, stays_paused=True)
+    handle = handle_of(sandbox, monkeypatch)
+    with pytest.raises(PrismError, match="try again"):
+        await ask(sandbox, f"POST {PATH}/timeout", b'{"timeout": 1}')
+    await ask(sandbox, f"POST {PATH}/connect")
+    assert [call[0] for call in handle.method_calls] == ["resume"]
+
+
+async def test_connect_goes_on_if_a_drain_stops_the_sandbox_before_its_resume(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    paused = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_PAUSED)
+    stopped = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_STOPPED)
+    handle = handle_of(stopped, monkeypatch)
+    handle.resume.side_effect = WrongStateError("it is STOPPED")
+    monkeypatch.setattr(service, "get_sandbox", AsyncMock(side_effect=[paused, stopped, stopped]))
+    await ask(stopped, f"POST {PATH}/connect")
+    assert [call[0] for call in handle.method_calls] == ["resume", "start"]
+
+
+async def test_connect_neither_returns_nor_dooms_a_sandbox_that_stays_paused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sandbox = pb.Sandbox(id=ID, state=pb.SANDBOX_STATE_READY, stays_paused=True)
+    handle_of(sandbox, monkeypatch).resume.side_effect = None
+    update = AsyncMock(return_value=sandbox)
+    monkeypatch.setattr(sandboxes, "update", update)
+    with pytest.raises(RefusedError, match="try again"):
+        await ask(sandbox, f"POST {PATH}/connect")
+    assert update.call_args.args[1].HasField("ttl")
+    assert update.call_args.args[1].ttl.ToNanoseconds() == 0
 
 
 async def test_a_paused_sandbox_gets_no_timeout_on_its_way_to_another_node() -> None:
