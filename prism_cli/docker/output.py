@@ -50,9 +50,13 @@ def to_lines(pieces: Iterable[Piece]) -> Iterator[Piece]:
     unfinished: dict[int, list[Piece]] = {}
     for stream, data, time_ns in pieces:
         for part in io.BytesIO(data):
-            unfinished.setdefault(stream, []).append(Piece(stream, part, time_ns))
-            if part.endswith(b"\n"):
-                yield _join(unfinished.pop(stream))
+            piece = Piece(stream, part, time_ns)
+            if not part.endswith(b"\n"):
+                unfinished.setdefault(stream, []).append(piece)
+            elif stream in unfinished:
+                yield _join([*unfinished.pop(stream), piece])
+            else:
+                yield piece
     yield from map(_join, unfinished.values())
 
 

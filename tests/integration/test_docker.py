@@ -163,6 +163,31 @@ def test_a_container_from_its_creation_to_its_removal(
     assert not sandboxes(project)
 
 
+def test_a_container_whose_sandbox_was_stopped_as_idle_wakes(
+    client: docker.DockerClient, project: Project
+) -> None:
+    box = client.containers.create(IMAGE, FOREVER)
+    assert box.put_archive("/", archive(first="1"))
+    name = box.id[:12]
+    project.call(
+        "UpdateSandbox", sandbox=name, idle_timeout={"seconds": 1}, on_idle=pb.ON_IDLE_STOP
+    )
+
+    def is_stopped() -> bool:
+        return project.call("GetSandbox", sandbox=name).state == pb.SANDBOX_STATE_STOPPED
+
+    wait_for("the first stop", is_stopped)
+    assert box.put_archive("/", archive(second="2"))
+    wait_for("the second stop", is_stopped)
+    with tarfile.open(fileobj=io.BytesIO(b"".join(box.get_archive("/second")[0]))) as tar:
+        assert tar.getnames() == ["second"]
+    wait_for("the third stop", is_stopped)
+    box.start()
+    # The command of a container is activity, so a running container is never idle.
+    assert shell(box, "cat /first /second") == "12"
+    box.remove(force=True)
+
+
 def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient) -> None:
     script = (
         "trap 'echo got' USR1; busybox httpd -f -p 80 -h /etc & while :; do wait; sleep 0.1; done"

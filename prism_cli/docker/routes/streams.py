@@ -41,6 +41,8 @@ _EXIT_NOT_STARTED: Final = 126
 _EXIT_KILLED: Final = 137
 #: Number of log lines that are sent before yielding to the event loop.
 _YIELD_AFTER_LINES: Final = 256
+#: Lines of a log are collected up to this size for one write.
+_WRITE_BYTES: Final = 64 * 1024
 
 
 def _parse_keys(text: str) -> bytes:
@@ -98,13 +100,18 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
     needs_time = dict.fromkeys(streams, has_times)
 
     async def send(lines: Iterable[Piece]) -> None:
+        # As in Docker, each line is a frame. A write for each one would take far longer.
+        frames = bytearray()
         for number, (stream, data, time_ns) in enumerate(lines, 1):
-            if number % _YIELD_AFTER_LINES == 0:
+            if number % _YIELD_AFTER_LINES == 0 or len(frames) >= _WRITE_BYTES:
+                await call.write(bytes(frames))
+                frames.clear()
                 await asyncio.sleep(0)
             if stream in streams and since_ns <= time_ns <= (until_ns or time_ns):
                 prefix = f"{format_time(time_ns)} ".encode() if needs_time[stream] else b""
                 needs_time[stream] = has_times and data.endswith(b"\n")
-                await call.write(frame(stream, prefix + data, has_terminal=has_terminal))
+                frames += frame(stream, prefix + data, has_terminal=has_terminal)
+        await call.write(bytes(frames))
 
     async def follow(reader: Reader) -> None:
         remaining_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
