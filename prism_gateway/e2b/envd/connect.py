@@ -8,12 +8,12 @@ any.
 import asyncio
 import base64
 import binascii
-import json
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 import grpc
+import msgspec
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
@@ -94,8 +94,8 @@ async def read_messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[dict[str,
 
 
 def frame(message: Mapping[str, Any], flags: int = 0) -> bytes:
-    """Return a message with its prefix."""
-    data = json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
+    """Return a message with its prefix. Its bytes are encoded in base64."""
+    data = msgspec.json.encode(message)
     return _PREFIX.pack(flags, len(data)) + data
 
 
@@ -136,11 +136,6 @@ def get_bytes(message: Mapping[str, Any], name: str) -> bytes:
 
 
 _TO_STANDARD: Final = str.maketrans("-_", "+/")
-
-
-def to_base64(data: bytes) -> str:
-    """Return binary data for a field."""
-    return base64.b64encode(data).decode()
 
 
 async def with_keepalive(

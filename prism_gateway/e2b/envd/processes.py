@@ -17,7 +17,7 @@ from prism_contract.errors import (
 )
 from prism_contract.names import shorten
 from prism_gateway.e2b.envd.call import SandboxCall
-from prism_gateway.e2b.envd.connect import get_bytes, to_base64, with_keepalive
+from prism_gateway.e2b.envd.connect import get_bytes, with_keepalive
 from prism_gateway.e2b.fields import get_flag, get_list, get_number, get_object, get_text, get_texts
 
 _Message = Mapping[str, Any]
@@ -94,7 +94,7 @@ async def _follow(
             name = "stderr" if part.stream == pb.OUTPUT_STREAM_STDERR else "stdout"
             name = "pty" if has_terminal else name
             with _sending(stream):
-                yield {"event": {"data": {name: to_base64(part.data)}}}
+                yield {"event": {"data": {name: part.data}}}
     finally:
         if stream.has_started_command:
             del _first_pids[key]
