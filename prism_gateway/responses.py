@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, Final
 
 from prism_contract.errors import DiskFullError, PrismError
-from prism_contract.limits import KIB, MIB
+from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import loop_turns
 from prism_gateway.request_buffers import RequestBufferCounter, awaited_bodies
@@ -20,6 +20,8 @@ _BODY_TIMEOUT_S: Final = 30.0
 _BODIES_BYTES_MAX: Final = 128 * MIB
 #: A body up to this size counts as small. Parsing a larger one can take many milliseconds.
 LARGE_BYTES: Final = 16 * KIB
+#: A chunk of this size shows that the client sends faster than the gateway reads.
+_FAST_BYTES: Final = 64 * KIB
 
 #: The header of responses that must not be cached.
 NO_STORE: Final = (b"cache-control", b"no-store")
@@ -144,6 +146,25 @@ async def read_chunks(receive: Receive) -> AsyncIterator[bytes]:
             yield body
         if not message.get("more_body", False):
             return
+
+
+async def read_upload(receive: Receive) -> AsyncIterator[bytes]:
+    """Like `read_chunks`, but join the chunks of a fast client, because each becomes a message."""
+    held: list[bytes] = []
+    size = 0
+    async for chunk in read_chunks(receive):
+        if held and size + len(chunk) > CHUNK_BYTES_MAX:
+            yield b"".join(held)
+            held.clear()
+            size = 0
+        held.append(chunk)
+        size += len(chunk)
+        if len(chunk) < _FAST_BYTES:
+            yield b"".join(held)
+            held.clear()
+            size = 0
+    if held:
+        yield b"".join(held)
 
 
 async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = False) -> bytes:

@@ -11,7 +11,7 @@ from prism_gateway.responses import (
     Receive,
     RefusedError,
     Send,
-    read_chunks,
+    read_upload,
     send_response,
     send_stream,
 )
@@ -82,7 +82,7 @@ async def upload(call: Call, receive: Receive, send: Send) -> None:
     first = call.requests[0]
     stream = await call.open(first)
     try:
-        async for chunk in read_chunks(receive_in_time):
+        async for chunk in read_upload(receive_in_time):
             for begin in range(0, len(chunk), CHUNK_BYTES_MAX):
                 part = call.route.new_request()
                 setattr(part, field, chunk[begin : begin + CHUNK_BYTES_MAX])

@@ -237,13 +237,24 @@ async def write_with_parents(sandbox: SandboxRef, path: str, data: bytes, *, mod
             await write(sandbox, path, data, mode=mode)
 
 
-async def extract(sandbox: SandboxRef, archive: bytes) -> pb.WriteArchiveResponse:
-    """Unpack a tar archive that fits into one message in the root directory, with its owners."""
+async def extract(
+    sandbox: SandboxRef, archive: bytes, directory: str = "/", *, owner: str = ""
+) -> pb.WriteArchiveResponse:
+    """Unpack a tar archive in a directory. Without an `owner`, the files keep theirs."""
     from prism_client.aio.streams import archives  # it would slow down the start of `prismctl`
+    from prism_formats.archive.parts import Part
 
-    first = pb.WriteArchiveRequest(sandbox=sandbox.id, path=b"/", keep_owners=True, data=archive)
+    first = pb.WriteArchiveRequest(
+        sandbox=sandbox.id,
+        path=directory.encode(),
+        keep_owners=not owner,
+        owner=owner,
+        data=archive[:CHUNK_BYTES_MAX],
+    )
+    offsets = range(CHUNK_BYTES_MAX, len(archive), CHUNK_BYTES_MAX)
+    rest = (Part(archive[begin : begin + CHUNK_BYTES_MAX]) for begin in offsets)
     with sandbox.checking_recoveries():
-        return await archives.send(sandbox.connection, first, iter(()), lambda _: None)
+        return await archives.send(sandbox.connection, first, rest, lambda _: None)
 
 
 async def open_watch(sandbox: SandboxRef, path: str, *, recursive: bool) -> "FileEventStream":

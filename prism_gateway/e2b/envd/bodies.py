@@ -15,9 +15,7 @@ from prism_daemon_base import loop_turns
 
 #: Maximum size of the headers of one file in a multipart body.
 _PART_HEADERS_BYTES_MAX: Final = 16 * KIB
-#: An upload fails when its multipart body has more files.
-_FILES_MAX: Final = 1000
-#: Allowance for the number of parts that are not files. They are ignored, but still read.
+#: Maximum number of parts that are not files. They are ignored, but still read.
 _FIELDS_MAX: Final = 1000
 #: Total size of these parts. Beyond it, the upload fails.
 _FIELDS_BYTES_MAX: Final = 1 * MIB
@@ -34,10 +32,9 @@ async def read_files(
     replaces the names in the body.
 
     Raises:
-        InvalidArgumentError: The body is malformed or incomplete, or has too many files.
+        InvalidArgumentError: The body is malformed or incomplete, or has too many other parts.
     """
     events = _read_events(boundary, chunks)
-    count = 0
 
     async def content() -> AsyncIterator[bytes]:
         async for kind, data in events:
@@ -46,9 +43,6 @@ async def read_files(
             yield data
 
     async for _, name in events:
-        count += 1
-        if count > _FILES_MAX:
-            raise InvalidArgumentError(f"more than {_FILES_MAX} files; use several requests")
         yield path or _decode(name), content()
 
 
@@ -94,7 +88,7 @@ class _PartEvents:
         self._value = b""
         self._disposition = b""
         self._is_file = False
-        self._part_count = self._ignored_bytes = 0
+        self._field_count = self._ignored_bytes = 0
 
     def take(self) -> list[tuple[str, bytes]]:
         """Return the events since the last call: "begin" with the file's name, "data", "end"."""
@@ -117,9 +111,6 @@ class _PartEvents:
 
     def _begin(self) -> None:
         self._name = self._value = self._disposition = b""
-        self._part_count += 1
-        if self._part_count > _FILES_MAX + _FIELDS_MAX:
-            raise InvalidArgumentError("the multipart body has too many parts")
 
     def _add_name(self, data: bytes, start: int, end: int) -> None:
         self._name += data[start:end]
@@ -144,6 +135,10 @@ class _PartEvents:
         self._is_file = b"filename" in options or options.get(b"name") == b"file"
         if self._is_file:
             self._events.append(("begin", options.get(b"filename", b"")))
+            return
+        self._field_count += 1
+        if self._field_count > _FIELDS_MAX:
+            raise InvalidArgumentError("the multipart body has too many parts that are not files")
 
     def _add_data(self, data: bytes, start: int, end: int) -> None:
         if self._is_file:

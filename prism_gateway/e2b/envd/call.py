@@ -53,15 +53,16 @@ class SandboxCall:
             return "/"
         raise InvalidArgumentError(f"the sandbox has no user {shorten(user)}")
 
-    async def resolve(self, path: str) -> str:
+    async def resolve(self, path: str, home: str = "") -> str:
         """Return an absolute path without "..", and without a slash at its end.
 
         As in E2B, an empty path is the working directory of the template, but a relative path
-        begins in the home directory of the user.
+        begins in the home directory of the user. A caller that knows it can pass it as `home`.
         """
         path = path or self.directory
         if not path.startswith("/"):
-            path = posixpath.join(await self.home(), f"{path}/".removeprefix("~/").lstrip("/"))
+            home = home or await self.home()
+            path = posixpath.join(home, f"{path}/".removeprefix("~/").lstrip("/"))
         return posixpath.normpath(path)
 
 

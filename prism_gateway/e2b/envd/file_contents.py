@@ -1,5 +1,7 @@
 """Reads and writes the contents of files over HTTP."""
 
+import asyncio
+import json
 import posixpath
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
@@ -10,21 +12,42 @@ from python_multipart.multipart import parse_options_header
 from prism_client.aio.operations import commands, files
 from prism_client.aio.results import ExecTimeoutError
 from prism_contract.errors import InvalidArgumentError, WrongStateError
-from prism_contract.limits import KIB
+from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
+from prism_daemon_base import loop_turns
 from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
+from prism_gateway.e2b.envd.new_files import NewFiles
 from prism_gateway.e2b.envd.owners import chown_to_user, prepare_write
 from prism_gateway.e2b.file_streams import send_file
 from prism_gateway.hosts import Headers
-from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
+from prism_gateway.responses import (
+    BodyMemory,
+    Receive,
+    RefusedError,
+    Send,
+    read_upload,
+    send_response,
+)
 
 #: Size limit for files of the kernel, such as those in /proc.
 _KERNEL_FILE_BYTES_MAX: Final = 512 * KIB
 #: Time limit of the command that reads such a file.
 _KERNEL_FILE_TIMEOUT_S: Final = 10.0
 _METADATA_HEADER: Final = "x-metadata-"
+#: Limit for the descriptions of an upload's files. About 100,000 usual ones fit.
+_RESPONSE_BYTES_MAX: Final = 16 * MIB
+#: Size of a description without its path, its name and its metadata.
+_DESCRIPTION_BYTES: Final = 50
+#: A larger file is not buffered, and gets a call of its own.
+_SMALL_BYTES_MAX: Final = 256 * KIB
+#: A batch is written when it has this size. That limits the memory of a request.
+_BATCH_BYTES: Final = 2 * MIB
+#: What a file adds to a batch, beside its path and content: about the size of its headers.
+_ENTRY_BYTES: Final = 1 * KIB
+#: Concurrent writes of one request. More would only wait for each other on the node.
+_WRITES_MAX: Final = 8
 
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
@@ -73,7 +96,7 @@ async def upload(
         InvalidArgumentError: The body is malformed.
     """
     content_type, options = parse_options_header(headers.get("content-type"))
-    chunks = read_chunks(receive)
+    chunks = read_upload(receive)
     encoding = headers.get("content-encoding") or "identity"
     if encoding == "gzip":
         chunks = bodies.unpack_gzip(chunks)
@@ -81,31 +104,120 @@ async def upload(
         raise InvalidArgumentError(f"Content-Encoding: {encoding} is not supported; use gzip")
     metadata = parse_metadata(headers)
     if content_type != b"multipart/form-data":
-        return [await _write(call, path, metadata, chunks)]
-    return [
-        await _write(call, name, metadata, content)
-        async for name, content in bodies.read_files(options.get(b"boundary", b""), chunks, path)
-    ]
+        path = await _resolve(call, path)
+        await _write(call, path, metadata, chunks)
+        return [_describe(path, metadata)]
+    parts = bodies.read_files(options.get(b"boundary", b""), chunks, path)
+    with BodyMemory() as memory:
+        paths = await _write_all(call, metadata, parts, memory)
+    return await loop_turns.collect(_describe(each, metadata) for each in paths)
+
+
+async def _write_all(
+    call: SandboxCall,
+    metadata: Mapping[str, str],
+    parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]],
+    memory: BodyMemory,
+) -> list[str]:
+    """Write files, and return their paths. Small files are collected in batches."""
+    written: list[str] = []
+    new_files = NewFiles(call, _attributes(metadata))
+    batch: dict[str, bytes] = {}
+    batch_bytes = 0
+    response_bytes = 0
+    metadata_bytes = len(json.dumps(metadata))
+    home = ""
+    async for name, content in parts:
+        await loop_turns.checkpoint()
+        if name and not name.startswith("/"):
+            home = home or await call.home()
+        path = await _resolve(call, name, home)
+        response_bytes += 2 * len(json.dumps(path)) + metadata_bytes + _DESCRIPTION_BYTES
+        if response_bytes > _RESPONSE_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"too many files: their descriptions have more than {_RESPONSE_BYTES_MAX} "
+                "bytes; use several requests"
+            )
+        memory.resize(response_bytes)
+        # Most requests have only one file. Its write also checks the user and the metadata.
+        head, is_whole = await _read_small(content) if written else (b"", False)
+        written.append(path)
+        if is_whole:
+            batch[path] = head
+            batch_bytes += len(head) + len(path) + metadata_bytes + _ENTRY_BYTES
+        else:
+            batch.pop(path, None)  # the last file of a name counts
+            await _write(call, path, metadata, _chain(head, content))
+        if batch_bytes >= _BATCH_BYTES:
+            await _write_batch(call, metadata, new_files, batch)
+            batch = {}
+            batch_bytes = 0
+    await _write_batch(call, metadata, new_files, batch)
+    return written
+
+
+async def _read_small(chunks: AsyncIterator[bytes]) -> tuple[bytes, bool]:
+    """Return the beginning of a file, and whether that is all of it."""
+    head = bytearray()
+    async for chunk in chunks:
+        head += chunk
+        if len(head) > _SMALL_BYTES_MAX:
+            return bytes(head), False
+    return bytes(head), True
+
+
+async def _chain(head: bytes, rest: AsyncIterator[bytes] | None = None) -> AsyncIterator[bytes]:
+    yield head
+    if rest is not None:
+        async for chunk in rest:
+            yield chunk
+
+
+async def _write_batch(
+    call: SandboxCall, metadata: Mapping[str, str], new_files: NewFiles, batch: Mapping[str, bytes]
+) -> None:
+    async def write(path: str, old: pb.FileInfo | None) -> None:
+        await loop_turns.metered(_write(call, path, metadata, _chain(batch[path]), old))
+
+    others = list((await new_files.create(batch)).items())
+    for begin in range(0, len(others), _WRITES_MAX):
+        writes = (write(path, old) for path, old in others[begin : begin + _WRITES_MAX])
+        for outcome in await asyncio.gather(*writes, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+
+async def _resolve(call: SandboxCall, path: str, home: str = "") -> str:
+    if not path:
+        raise InvalidArgumentError("path: missing", field="path")
+    return "/" + (await call.resolve(path, home)).lstrip("/")  # POSIX keeps two slashes
 
 
 async def _write(
-    call: SandboxCall, path: str, metadata: Mapping[str, str], chunks: AsyncIterator[bytes]
-) -> dict[str, Any]:
-    """Write a file with its missing parent directories, and describe it."""
-    if not path:
-        raise InvalidArgumentError("path: missing", field="path")
-    path = await call.resolve(path)
-    # Where only root may write, the file gets its owner afterwards.
-    needs_root = not await prepare_write(call, path)
+    call: SandboxCall,
+    path: str,
+    metadata: Mapping[str, str],
+    chunks: AsyncIterator[bytes],
+    old: pb.FileInfo | None = None,
+) -> None:
+    """Write a file with its missing parent directories. `old` is the file, if it is known."""
+    owner = call.user or "root"
+    # Root can always write, and an existing file keeps its owner. A new one gets it afterwards.
+    as_root = (old is not None and old.owner == owner) or not await prepare_write(call, path)
     first = pb.WriteFileRequest(
-        path=path,
-        user="" if needs_root else call.user,
-        attributes={METADATA + key: value for key, value in metadata.items()},
+        path=path, user="" if as_root else call.user, attributes=_attributes(metadata)
     )
     info = await files.write_stream(call.sandbox, first, chunks)
-    if needs_root:
+    if as_root and info.owner != owner:
         await chown_to_user(call, info.path)
-    written = {"path": info.path, "name": posixpath.basename(info.path), "type": "file"}
+
+
+def _attributes(metadata: Mapping[str, str]) -> dict[str, str]:
+    return {METADATA + key: value for key, value in metadata.items()}
+
+
+def _describe(path: str, metadata: Mapping[str, str]) -> dict[str, Any]:
+    written = {"path": path, "name": posixpath.basename(path), "type": "file"}
     return {**written, "metadata": metadata} if metadata else written
 
 

@@ -19,7 +19,7 @@ from tests import needs
 from tests.integration.gateway.e2b_sandboxes import serve
 from tests.integration.gateway.hostile_requests import many_lists, watched
 from tests.integration.gateway.sockets import SocketClient
-from tests.rigs.gateway import E2BSandbox, GatewayClient, run_gateway
+from tests.rigs.gateway import Answer, E2BSandbox, GatewayClient, run_gateway
 from tests.rigs.shared import Project
 from tests.rigs.waiting import wait_for
 
@@ -273,6 +273,40 @@ def test_files_belong_to_the_user(gateway: GatewayClient, sandbox: E2BSandbox) -
     assert sandbox.run("test -e half")[0] == 1
     body = b'--x\r\nContent-Disposition: form-data; name="file"\r\n\r\n3\r\n--x--\r\n'
     assert gateway.request("POST", "/files?path=three", body, headers).json[0]["name"] == "three"
+
+
+def write_files(sandbox: E2BSandbox, files: list[tuple[str, bytes]], **headers: str) -> Answer:
+    part = b'--x\r\nContent-Disposition: form-data; name="file"; filename="%s"\r\n\r\n%s\r\n'
+    body = b"".join(part % (name.encode(), data) for name, data in files) + b"--x--\r\n"
+    headers |= {**sandbox.headers(), "Content-Type": "multipart/form-data; boundary=x"}
+    return sandbox.gateway.request("POST", "/files", body, headers)
+
+
+def test_thousands_of_files_are_written_in_one_request(sandbox: E2BSandbox) -> None:
+    files = [(f"/many/{number % 7}/é {number}", b"%999d\n" % number) for number in range(2500)]
+    written = write_files(sandbox, files, **{"X-Metadata-Kind": "a=b"})
+    assert [each["path"] for each in written.json] == [name for name, _ in files]
+    kinds = sandbox.run("find /many -printf '%y %m %u:%g\\n' | sort | uniq -c")[1]
+    assert kinds.split() == ["8", "d", "755", "user:user", "2500", "f", "644", "user:user"]
+    numbers = sandbox.run("cat /many/*/* | tr -d ' '")[1].split()
+    assert sorted(map(int, numbers)) == list(range(2500))
+    entry = sandbox.call("filesystem.Filesystem/Stat", path=files[1000][0]).json["entry"]
+    assert entry["metadata"] == {"kind": "a=b"}
+
+
+def test_many_files_treat_links_and_old_files_as_single_writes_do(sandbox: E2BSandbox) -> None:
+    prepare = "mkdir -p old/real; cd old; ln -s real link; touch a tool; ln a twin; chmod 750 tool"
+    assert sandbox.run(prepare)[0] == 0
+    filler = [(f"old/new/{number}", b"") for number in range(20)]
+    large = b"4" * MIB
+    files = [("old/a", b"1"), ("old/tool", b"2"), ("old/link/b", b"3"), ("old/c", b"first")]
+    files += [("old/c", large), ("old/d", large), ("old/d", b"first"), ("old/d", b"5")]
+    assert write_files(sandbox, filler + files).status == 200
+    assert sandbox.run("cd old; cat twin tool real/b d; wc -c <c")[1] == f"1235{MIB}\n"
+    assert sandbox.run("stat -c '%a %U' old/tool")[1] == "750 user\n"
+    for name in ("old/real", "old/new/more/" + "x" * 256, "old/nul\0"):
+        refused = write_files(sandbox, [*filler, (name, b"")])
+        assert refused.status == write_files(sandbox, [(name, b"")]).status != 200
 
 
 def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSandbox) -> None:

@@ -2,6 +2,7 @@
 
 import io
 import tarfile
+from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -72,6 +73,33 @@ async def test_root_writes_to_a_directory_that_its_owner_cannot_reach(
     call = call_with(denied, denied, own)
     await file_contents.upload(call, "/root/a/b", Headers([]), AsyncMock())
     assert write.call_args.args[1].user == ""
+
+
+def upload_of(count: int) -> tuple[Headers, AsyncMock]:
+    part = b'--x\r\nContent-Disposition: form-data; filename="/a/%d"\r\n\r\n\r\n'
+    body = b"".join(part % number for number in range(count)) + b"--x--\r\n"
+    headers = Headers([(b"content-type", b"multipart/form-data; boundary=x")])
+    return headers, AsyncMock(return_value={"type": "http.request", "body": body})
+
+
+async def test_new_files_share_a_call_and_their_number_has_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def read_all(_: object, __: object, chunks: AsyncIterator[bytes]) -> pb.FileInfo:
+        return pb.FileInfo(size_bytes=sum([len(chunk) async for chunk in chunks]))
+
+    write = AsyncMock(side_effect=read_all)
+    extract = AsyncMock(return_value=pb.WriteArchiveResponse())
+    monkeypatch.setattr(files, "stat", AsyncMock(return_value=DIRECTORY))
+    monkeypatch.setattr(files, "list_directory", AsyncMock(return_value=[]))
+    monkeypatch.setattr(files, "write_stream", write)
+    monkeypatch.setattr(files, "extract", extract)
+    call = call_with(user="root")
+    assert len(await file_contents.upload(call, "", *upload_of(1001))) == 1001
+    assert write.call_count == extract.call_count == 1
+    monkeypatch.setattr(file_contents, "_RESPONSE_BYTES_MAX", 1000)
+    with pytest.raises(InvalidArgumentError, match="more than 1000 bytes"):
+        await file_contents.upload(call, "", *upload_of(1001))
 
 
 async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:
