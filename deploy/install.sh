@@ -132,6 +132,20 @@ extract_helm() {
   rm -rf "$scratch"
 }
 
+# Gets Docker Compose from conda-forge, if micromamba is installed. Debian's version is too old.
+extract_compose() {
+  [ ! -x .venv/bin/docker-compose ] && command -v micromamba >/dev/null 2>&1 || return 0
+  echo "install: downloading docker-compose"
+  scratch=$(mktemp -d)
+  if timeout 120 micromamba create -q -y -r "$scratch" -p "$scratch/compose" -c conda-forge \
+    docker-compose=5.5.1 >/dev/null 2>&1; then
+    install -m 755 "$scratch/compose/bin/docker-compose" .venv/bin/
+  else
+    echo "install: docker-compose: not available, so \`make compare-compose\` cannot run"
+  fi
+  rm -rf "$scratch"
+}
+
 # The system's Python comes first: Debian and Ubuntu compile it with profile-guided optimisation.
 python=""
 for candidate in ${PYTHON:+"$PYTHON"} /usr/bin/python3 python3; do
@@ -254,6 +268,7 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
     extract libnginx-mod-stream ngx_stream_module.so
     extract_docker
     extract_helm
+    extract_compose
   fi
   echo "$stamp" | as_owner tee "$installed" >/dev/null
 fi

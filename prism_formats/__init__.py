@@ -1,1 +1,1 @@
-"""File formats that both the Python SDK and the nodes read: tar archives and Dockerfiles."""
+"""File formats that both the Python SDK and the nodes read: tar archives, Dockerfiles, YAML."""

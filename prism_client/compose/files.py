@@ -4,16 +4,19 @@ In the result, each key that has a short and a long syntax uses the long one, as
 `docker compose config`.
 """
 
+import os
 import posixpath
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from prism_client.compose.documents import Document, Parser
+from prism_client.compose.documents import Document, Parser, read_file
+from prism_client.compose.env_files import add_variables, read_env_file, read_raw_file
 from prism_client.compose.model import ComposeError
 from prism_client.compose.values import (
+    Timestamp,
     check_keys,
     expect_list,
     expect_mapping,
@@ -22,14 +25,18 @@ from prism_client.compose.values import (
     to_pairs,
     to_text,
 )
-from prism_client.compose.variables import Expander, read_limited
+from prism_client.compose.variables import Expander
 from prism_contract.names import SECRETS_DIRECTORY
 from prism_formats.archive import links
 
 #: Maximum nesting depth of `include` and `extends`.
 _DEPTH_MAX: Final = 16
-#: Keys whose lists replace those of earlier files. All other lists are appended.
-_REPLACED: Final = frozenset({"command", "entrypoint", "test"})
+#: Keys of a service whose lists replace those of earlier files. All other lists are appended.
+_REPLACED: Final = (("command",), ("entrypoint",), ("healthcheck", "test"))
+#: Keys of a service with a mapping or a list of NAME=VALUE, in which the last value of a name wins.
+_PAIRS: Final = (("environment",), ("labels",), ("build", "args"))
+#: Keys of a service that become a list when they are merged.
+_LISTED: Final = (*_PAIRS, ("extra_hosts",), ("tmpfs",))
 #: Keys of a service with a list in which a later entry replaces one with the same target.
 _BY_TARGET: Final = ("volumes", "secrets", "configs")
 _VOLUME: Final = re.compile(r"(?:((?:[A-Za-z]:\\)?[^:]+):)?([^:]+)(?::([^:]+))?")
@@ -110,21 +117,6 @@ class Scope:
         return Scope(directory, root, self.variables, self.depth + 1, self.owner)
 
 
-@dataclass(frozen=True)
-class _IncludedVariables:
-    """An entry of `env_file` with the variables that an included project has already read."""
-
-    values: dict[str, str]
-
-
-def add_variables(variables: Expander, files: Sequence[Path]) -> Expander:
-    """Return the variables with those from env files added, which have lower precedence."""
-    from_files: dict[str, str] = {}
-    for file in files:
-        from_files |= variables.read_file(file, from_files)
-    return Expander({**from_files, **variables.values}, variables.warnings)
-
-
 class Loader:
     """Loads the files of one project."""
 
@@ -135,19 +127,32 @@ class Loader:
         #: The files that `extends` names. Each counts towards the size limit only once.
         self._extended: dict[tuple[Path, Expander], Document] = {}
 
-    def load(self, texts: Sequence[str], scope: Scope) -> dict[str, Any]:
-        """Return the merged contents of files. Each file overrides the earlier ones.
+    def load(self, files: Sequence[tuple[str, str]], scope: Scope) -> dict[str, Any]:
+        """Return the merged contents of files, which `complete_service` must finish.
+
+        Args:
+            files: The name and the text of each file. Each overrides the earlier ones.
+            scope: The context of all files.
 
         Raises:
             ComposeError: A file is invalid.
         """
         merged: dict[str, Any] = {}
-        for text in texts:
-            for document in self._parser.parse(text, scope.variables):
+        for name, text in files:
+            for document in self._parser.parse(text, name, scope.variables):
                 contents = self._load_document(document, scope)
-                merged = _merge(_without(merged, document.replaced), contents)
-        for name, service in merged["services"].items():
-            _complete(service, scope, f"services.{name}.")
+                merged = _merge(_without(merged, document.replaced, scope), contents)
+                for service in merged["services"].values():
+                    _remove_repeated(service)
+        values = scope.variables.values
+        for service in merged["services"].values():
+            if (build := service.get("build")) is not None:
+                service["build"] = {"context": scope.locate("."), **build}
+            # Only this form gets values from the env files of an included project.
+            if isinstance(entries := service.get("environment"), list):
+                service["environment"] = [
+                    f"{each}={values[each]}" if each in values else each for each in entries
+                ]
         return merged
 
     def _load_document(self, document: Document, scope: Scope) -> dict[str, Any]:
@@ -165,7 +170,7 @@ class Loader:
         included: dict[str, Any] = {}
         for entry in expect_list(contents.pop("include", None), "include"):
             included = _merge(included, self._include(entry, scope))
-        merged: dict[str, Any] = _merge(_without(included, document.replaced), contents)
+        merged: dict[str, Any] = _merge(_without(included, document.replaced, scope), contents)
         return merged
 
     def _claim(self, contents: dict[str, Any], scope: Scope) -> None:
@@ -211,7 +216,7 @@ class Loader:
             defaults = [inner.locate(".env").inside("include")]
         inner = replace(inner, variables=add_variables(scope.variables, defaults))
         try:
-            included = self.load([read_limited(each.path) for each in files], inner)
+            included = self.load([(str(it.path), read_file(it.path)) for it in files], inner)
         except ComposeError as error:
             raise ComposeError(f"include: {files[0].text}: {error.message}") from None
         included.pop("name", None)
@@ -228,13 +233,17 @@ class Loader:
             return values
         where += ".extends"
         settings = extends if isinstance(extends, dict) else {"service": extends}
+        check_keys(settings, {"service", "file"}, f"{where}.")
         other = document
         directory = scope.directory
         if settings.get("file"):
             path = scope.locate(settings["file"]).inside(where)
             key = (path, scope.variables)
             if key not in self._extended:
-                self._extended[key] = self._parser.parse(read_limited(path), scope.variables)[0]
+                documents = self._parser.parse(read_file(path), str(path), scope.variables)
+                if len(documents) > 1:
+                    raise ComposeError(f"{where}: {path} has several documents: remove its `---`")
+                self._extended[key] = documents[0]
             other = self._extended[key]
             directory = path.parent
         base = to_text(settings.get("service"))
@@ -242,8 +251,9 @@ class Loader:
             raise ComposeError(f"{where}: there is no service {base}")
         inherited = self._load_service(other, base, scope.enter(directory, where))
         self._parser.count(_count_values(inherited), where)
-        replaced = [keys[2:] for keys in document.replaced if keys[:2] == ("services", name)]
-        merged: dict[str, Any] = _merge(_without(inherited, replaced), values)
+        keys = ("services", name)
+        inherited = _without(inherited, document.replaced, scope, keys)
+        merged: dict[str, Any] = _merge(inherited, values, keys)
         return merged
 
 
@@ -254,32 +264,68 @@ def _count_values(value: Any) -> int:
     return sum(map(_count_values, value)) if isinstance(value, list) else 1
 
 
-def _merge(earlier: Any, later: Any, key: str = "") -> Any:
-    """Merge two values. The later one overrides the earlier one."""
-    # A service, a volume or a network can have such a name too. Its value is a mapping.
-    if key in _REPLACED and not isinstance(earlier, dict):
+def _merge(earlier: Any, later: Any, keys: tuple[str, ...] = ()) -> Any:
+    """Merge the two values of a key path. The later one overrides the earlier one."""
+    key = keys[2:] if keys[:1] == ("services",) else ()
+    if key in _REPLACED or earlier is None:
         return later
+    if later is None:
+        return earlier
+    if key in _LISTED:
+        earlier = _to_entries(earlier, ".".join(keys))
+        later = _to_entries(later, ".".join(keys))
     if isinstance(earlier, dict) and isinstance(later, dict):
-        if key in ("environment", "labels", "args") and not any(
-            isinstance(each, dict | list) for each in later.values()
-        ):
-            return earlier | later
-        return earlier | {name: _merge(earlier.get(name), later[name], name) for name in later}
+        return earlier | {it: _merge(earlier.get(it), later[it], (*keys, it)) for it in later}
     if isinstance(earlier, list) and isinstance(later, list):
-        if key in _BY_TARGET and all(isinstance(each, dict) for each in later):
-            return earlier + later  # `_complete` keeps the last entry of each target
-        return earlier + [each for each in later if each not in earlier]
-    return earlier if later is None else later
+        if len(key) == 1 and key[0] in _BY_TARGET:
+            return earlier + later  # `_remove_repeated` keeps the last entry of each target
+        # By their text, because a search in the list would take quadratic time.
+        added = {repr(each): each for each in later}
+        for each in earlier:
+            added.pop(repr(each), None)
+        return earlier + list(added.values())
+    return later
 
 
-def _without(values: Any, removed: Sequence[tuple[str, ...]]) -> Any:
-    """Return nested mappings without the entries at the given key paths."""
-    if not removed or not isinstance(values, dict):
+def _to_entries(value: Any, where: str) -> list[str]:
+    """Return a list, or a mapping as a list of NAME=VALUE."""
+    if not isinstance(value, dict):
+        return to_list(value, where)
+    return sorted(
+        name if each is None else f"{name}={to_text(each)}"
+        for name, given in value.items()
+        for each in (given if isinstance(given, list) else [given])
+    )
+
+
+def _remove_repeated(service: dict[str, Any]) -> None:
+    """Keep one entry of each name, target or path: the last one, at the position of the first."""
+    if service.get("build"):
+        service["build"] = dict(service["build"])  # services that extend each other share it
+    for *parents, key in _PAIRS:
+        values = (service.get(parents[0]) or {}) if parents else service
+        if isinstance(values.get(key), list):
+            values[key] = list({each.partition("=")[0]: each for each in values[key]}.values())
+    for key, field in (("env_file", "path"), *((each, "target") for each in _BY_TARGET)):
+        service[key] = list({each[field]: each for each in service.get(key) or []}.values())
+
+
+def _without(
+    values: Any, removed: Sequence[tuple[str, ...]], scope: Scope, keys: tuple[str, ...] = ()
+) -> Any:
+    """Return the nested mappings at the key path `keys`, without the entries at other key paths."""
+    below = [each for each in removed if each[: len(keys)] == keys and each != keys]
+    if below and isinstance(values, list) and keys[2:] in _PAIRS:
+        scope.variables.warnings.append(
+            f"{'.'.join(below[0])}: its tag has no effect, as in Docker, because the earlier value "
+            "is a list or is merged from several files"
+        )
+    if not below or not isinstance(values, dict):
         return values
     return {
-        key: _without(value, [keys[1:] for keys in removed if keys[:1] == (key,)])
+        key: _without(value, below, scope, (*keys, key))
         for key, value in values.items()
-        if (key,) not in removed
+        if (*keys, key) not in below
     }
 
 
@@ -290,7 +336,7 @@ def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
         if value is None:
             continue
         if key in ("environment", "labels"):
-            values[key] = to_pairs(value, place)
+            values[key] = _check_pairs(value, scope, place)
         elif key == "networks" and not isinstance(value, dict):
             values[key] = dict.fromkeys(to_list(value, place))
         elif key == "depends_on" and not isinstance(value, dict):
@@ -300,7 +346,9 @@ def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
             build = dict(value) if isinstance(value, dict) else {"context": value}
             if (context := build.pop("context", None)) is not None:
                 build["context"] = scope.locate(context)
-            values[key] = build | {"args": to_pairs(build.get("args"), f"{place}.args")}
+            if build.get("args") is not None:
+                build["args"] = _check_pairs(build["args"], scope, f"{place}.args")
+            values[key] = build
         elif key == "env_file":
             entries = value if isinstance(value, list) else [value]
             described = [each if isinstance(each, dict) else {"path": each} for each in entries]
@@ -310,6 +358,24 @@ def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
         elif key in _BY_TARGET:
             base_directory = SECRETS_DIRECTORY if key == "secrets" else "/"
             values[key] = [_to_use(each, base_directory) for each in expect_list(value, place)]
+
+
+def _check_pairs(value: Any, scope: Scope, where: str) -> dict[str, str | None] | list[str]:
+    """Return pairs as texts. They stay a list or a mapping, which Docker merges differently."""
+    if not isinstance(value, dict):
+        entries = to_list(value or [], where)
+        for name, _, _ in (each.partition("=") for each in entries):
+            if name != name.rstrip():
+                raise ComposeError(f"{where}: {name!r} ends with a space: write NAME=VALUE")
+        return entries
+    pairs = to_pairs(value, where)
+    for name, each in value.items():
+        if isinstance(each, Timestamp):
+            pairs[name] = each.formatted()
+            scope.variables.warnings.append(
+                f"{where}.{name} is {pairs[name]!r}, as in Docker: put {each} in quotes to keep it"
+            )
+    return pairs
 
 
 def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
@@ -348,38 +414,33 @@ def _to_use(entry: Any, base_directory: str) -> dict[str, Any]:
     return reference | {"source": source, "target": posixpath.normpath(target)}
 
 
-def _complete(service: dict[str, Any], scope: Scope, where: str) -> None:
-    """Fill in a service's project-dependent values, after all its files are merged."""
-    variables = scope.variables
+def complete_service(service: dict[str, Any], variables: Expander, where: str) -> None:
+    """Read the env files of a service that runs, and fill in the variables without a value.
 
-    def with_values(pairs: Mapping[str, str | None]) -> dict[str, str | None]:
-        return {
-            key: variables.values.get(key) if each is None else each for key, each in pairs.items()
-        }
+    Raises:
+        ComposeError: An env file is missing or invalid.
+    """
+
+    def with_values(given: Any, key: str) -> dict[str, str | None]:
+        pairs = to_pairs(given, where + key).items()
+        return {name: variables.values.get(name) if it is None else it for name, it in pairs}
 
     if (build := service.get("build")) is not None:
-        service["build"] = {
-            "context": scope.locate("."),
-            **build,
-            "args": with_values(build.get("args", {})),
-        }
-    explicit = with_values(service.get("environment") or {})
+        service["build"] = build | {"args": with_values(build.get("args"), "build.args")}
+    service["labels"] = to_pairs(service.get("labels"), f"{where}labels")
+    explicit = with_values(service.get("environment"), "environment")
     known = {key: value for key, value in explicit.items() if value is not None}
     reader = Expander({**known, **variables.values}, variables.warnings)
     from_files = dict[str, str]()
-    for entry in service.pop("env_file", None) or []:
-        if isinstance(entry, _IncludedVariables):
-            from_files |= entry.values
-            continue
-        check_keys(entry, {"path", "required"}, f"{where}env_file.")
+    for entry in service.pop("env_file"):
+        check_keys(entry, {"path", "required", "format"}, f"{where}env_file.")
         path = entry["path"].inside(f"{where}env_file")
-        if path.exists() or to_flag(entry.get("required", True)):
-            from_files |= reader.read_file(path, from_files)
-    if scope.depth:
-        # The including project can still add env files that override these, or reset them.
-        service["env_file"] = [_IncludedVariables(from_files)]
-        service["environment"] = explicit
-    else:
-        service["environment"] = from_files | explicit
-    for key in _BY_TARGET:
-        service[key] = list({each["target"]: each for each in service.get(key) or []}.values())
+        if not os.path.exists(path) and not to_flag(entry.get("required", True)):
+            continue
+        if entry.get("format") == "raw":
+            from_files |= read_raw_file(path, reader)
+        elif not entry.get("format"):
+            from_files |= read_env_file(path, reader, from_files)
+        else:
+            raise ComposeError(f"{where}env_file.format: only `raw` is supported")
+    service["environment"] = from_files | explicit

@@ -135,3 +135,7 @@ class ComposeError(InvalidArgumentError):
 
     The message names the service and the key, such as `services.db.privileged`.
     """
+
+
+class ComposeFileError(ComposeError):
+    """An error whose message begins with the path of the file that has it."""

@@ -3,28 +3,22 @@
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from prism_client.compose.documents import Parser
-from prism_client.compose.files import Loader, Scope, add_variables
-from prism_client.compose.model import ComposeError, Project, Service
+from prism_client.compose.discovery import add_default_variables, find_files, find_variables
+from prism_client.compose.documents import Parser, read_file
+from prism_client.compose.files import Loader, Scope, complete_service
+from prism_client.compose.model import ComposeError, ComposeFileError, Project, Service
 from prism_client.compose.service import ADDRESSES_HINT, ServiceReader
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_list, to_text
-from prism_client.compose.variables import Expander, read_limited
+from prism_client.compose.variables import Expander
 from prism_client.containers.volumes import volume_name
 from prism_contract.egress import MEMBERS_MAX
 from prism_contract.limits import NAME_LENGTH_MAX
 from prism_formats.archive import links
 
-#: Names that Docker Compose looks for in a directory.
-FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-#: Names that Docker Compose looks for as an override file in the same directory.
-_OVERRIDE_NAMES: Final = tuple(
-    f"{stem}.override.{suffix}"
-    for stem in ("compose", "docker-compose")
-    for suffix in ("yml", "yaml")
-)
 _PROJECT_VARIABLE: Final = "COMPOSE_PROJECT_NAME"
 #: A project's name is truncated to this length, because it is the prefix of sandbox names.
 _NAME_MAX: Final = 40
@@ -40,7 +34,8 @@ def read_project(
     """Read a compose file.
 
     Args:
-        path: The file, or its directory. For a directory, `compose.override.yaml` is read too.
+        path: The file, or its directory. For a directory, `compose.override.yaml` is read too,
+            unless COMPOSE_FILE names the files.
         name: Name of the project. Default: COMPOSE_PROJECT_NAME, then the name in the file, then
             the name of the directory.
         profiles: Services with one of these profiles are included. Default: COMPOSE_PROFILES.
@@ -50,34 +45,30 @@ def read_project(
     Raises:
         ComposeError: The file is invalid, or uses a feature that Prism does not support.
     """
-    files = _find_files(Path(path))
-    texts = [read_limited(file) for file in files]
+    environment = os.environ if variables is None else variables
+    path = Path(path)
+    files = [path]
     try:
-        known = os.environ if variables is None else variables
-        return parse_project(texts, files[0].parent, known, name=name, profiles=profiles)
+        if os.path.isdir(path):
+            root = _resolve(path)
+            known = find_variables(root, root, environment)
+            files = find_files(root, known, environment)
+            directory = _resolve(files[0].parent)
+            if directory != root:
+                known = add_default_variables(known, directory, environment)
+        else:
+            root = directory = _resolve(path.parent)
+            known = find_variables(directory, Path(), environment)
+        scope = Scope(directory, root if directory.is_relative_to(root) else directory, known)
+        return _load_project(files, scope, name, profiles)
+    except ComposeFileError:
+        raise
     except ComposeError as error:
         raise ComposeError(f"{' or '.join(map(str, files))}: {error.message}") from None
 
 
-def _find_files(path: Path) -> list[Path]:
-    """Return the compose files in a directory; a path of a file is returned as it is.
-
-    Raises:
-        ComposeError: The directory has none.
-    """
-    if not path.is_dir():
-        return [path]
-    main, override = (
-        [path / name for name in names if (path / name).is_file()][:1]
-        for names in (FILE_NAMES, _OVERRIDE_NAMES)
-    )
-    if not main:
-        raise ComposeError(f"{path}: there is no {FILE_NAMES[0]}")
-    return main + override
-
-
 def parse_project(
-    texts: Sequence[str],
+    files: Sequence[str | Path],
     directory: Path,
     variables: Mapping[str, str],
     *,
@@ -87,7 +78,7 @@ def parse_project(
     """Return the project that compose files describe.
 
     Args:
-        texts: The contents of the files. Each file overrides the earlier ones.
+        files: The text or the path of each file. Each file overrides the earlier ones.
         directory: Directory of the files, for relative paths.
         variables: Values for variables.
         name: As for `read_project`.
@@ -96,19 +87,29 @@ def parse_project(
     Raises:
         ComposeError: As for `read_project`.
     """
+    directory = _resolve(directory)
+    known = find_variables(directory, Path(), variables)
+    return _load_project(files, Scope(directory, directory, known), name, profiles)
+
+
+def _resolve(directory: Path) -> Path:
     try:
-        directory = Path(links.resolve(directory))
+        return Path(links.resolve(directory))
     except OSError as error:
-        raise ComposeError(f"{directory}: {error.strerror}") from None
-    warnings = list[str]()
-    known = Expander(variables, warnings)
-    if (directory / ".env").is_file():
-        file = Scope(directory, directory, known).locate(".env").inside("variables")
-        known = add_variables(known, [file])
-    name = name or known.values.get(_PROJECT_VARIABLE) or _read_name(texts, known) or directory.name
+        raise ComposeFileError(f"{directory}: {error.strerror}") from None
+
+
+def _load_project(
+    files: Sequence[str | Path], scope: Scope, name: str, profiles: Collection[str]
+) -> Project:
+    texts = [("", it) if isinstance(it, str) else (str(it), read_file(it)) for it in files]
+    known = scope.variables
+    warnings = known.warnings
+    name = name or known.values.get(_PROJECT_VARIABLE) or _read_name(texts, known)
+    name = name or scope.directory.name
     docker_name = re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
     known = Expander({**known.values, _PROJECT_VARIABLE: docker_name}, warnings)
-    contents = Loader().load(texts, Scope(directory, directory, known))
+    contents = Loader().load(texts, replace(scope, variables=known))
     check_keys(
         contents, {"name", "version", "services", "networks", "volumes", "secrets", "configs"}, ""
     )
@@ -121,6 +122,7 @@ def parse_project(
     for key, values in contents["services"].items():
         service_profiles = to_list(values.get("profiles") or [], f"services.{key}.profiles")
         if not service_profiles or active & {*service_profiles, "*"}:
+            complete_service(values, known, f"services.{key}.")
             chosen[key] = values
     if not chosen:
         raise ComposeError("services: all of them have profiles; choose one with --profile")
@@ -148,9 +150,9 @@ def parse_project(
     return Project(project, services, tuple(dict.fromkeys(warnings)), shared, old_names)
 
 
-def _read_name(texts: Sequence[str], variables: Expander) -> str:
+def _read_name(texts: Sequence[tuple[str, str]], variables: Expander) -> str:
     """Return the last `name` in the files. It is read first, because it is a variable too."""
-    documents = [each.value for text in texts for each in Parser().parse(text, None)]
+    documents = [each.value for name, text in texts for each in Parser().parse(text, name, None)]
     names = [each["name"] for each in documents if isinstance(each, dict) and each.get("name")]
     return variables.expand(to_text(names[-1]), "name") if names else ""
 

@@ -35,7 +35,7 @@ from prism_client.options.kinds import Shape
 from prism_client.options.table import OPTIONS
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.names import validate_labels
+from prism_contract.names import validate_env, validate_labels
 from prism_contract.numerals import parse_integer
 
 #: The keys of `x-prism`, each with the shape of its value.
@@ -252,11 +252,10 @@ class ServiceReader:
         try:
             options = host.to_options()
             make_spec(options)  # fail before any service starts
+            env = {"HOSTNAME": host.hostname} if host.hostname else {}
+            options["env"] = validate_env(env | _with_values(values["environment"]), "environment")
         except InvalidArgumentError as error:
             raise ComposeError(where + error.message) from None
-        options["env"] = _with_values(values["environment"])
-        if host.hostname:
-            options["env"] = {"HOSTNAME": host.hostname, **options["env"]}
         if (grace := values.get("stop_grace_period")) is not None:
             options["stop_grace_period"] = to_seconds(grace, f"{where}stop_grace_period")
         labels: dict[str, str] = {}

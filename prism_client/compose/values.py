@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Mapping
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final
 
@@ -22,6 +23,31 @@ _PIECE: Final = re.compile(
     r"""([ \t\r\n]+) | ([;&|<>]) | '([^']*)' | "((?:[^"\\]|\\.)*)" | (\\. | [^'"\\])""",
     re.VERBOSE | re.DOTALL,
 )
+_TIMESTAMP: Final = re.compile(
+    r"""(\d{4})-(\d\d?)-(\d\d?)
+    (?:([Tt]|[ ]+)(\d\d?):(\d\d?):(\d\d?)(?:[.,](\d+))?(Z|[-+](?:[01]\d|2[0-4]):[0-5]\d)?)?""",
+    re.VERBOSE | re.ASCII,
+)
+
+
+class Timestamp(str):
+    """A scalar without quotes that Docker Compose takes for a time, such as 2024-01-01."""
+
+    def formatted(self) -> str | None:
+        """Return the text that Docker Compose gives to a variable; None if it is not a time."""
+        if (match := _TIMESTAMP.fullmatch(self)) is None:
+            return None
+        year, month, day, separator, hour, minute, second, fraction, zone = match.groups("")
+        if bool(zone) != separator.isalpha():
+            return None
+        try:
+            parts = (year, month, day, hour, minute, second)
+            time = datetime(*(parse_integer(each or "0") for each in parts))  # type: ignore[arg-type]
+        except ValueError:
+            return None
+        offset = zone.replace(":", "")
+        suffix = f"{offset} {offset}" if offset.strip("Z+-0") else "+0000 UTC"
+        return f"{time}{f'.{fraction[:9]}'.rstrip('0').rstrip('.')} {suffix}"
 
 
 def expect_mapping(value: Any, where: str) -> dict[str, Any]:

@@ -58,19 +58,36 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
     assert third.spec.limits.memory_bytes == 2**30
 
 
+def test_a_file_has_the_yaml_of_compose_files(inline: Run, fake: FakePrism) -> None:
+    lines = [
+        "\ufeff- &a {name: a, stateless: no, cpu: .5, image:}",
+        "- &a",
+        "  name:\tb\t# the second anchor wins",
+        "  env: {COUNTRY: NO, DAY: 2025-02-03, VERSION: 1.10, URL: a?b}",
+        "- {<<: *a, name: c}",
+    ]
+    inline("create", "-f", "-", "--no-wait", stdin="\r\n".join(lines).encode())
+    first, second, third = fake.requests("BatchCreateSandboxes")[0].requests
+    assert first.spec.limits.cpu_millicores == 500
+    expected = {"COUNTRY": "NO", "DAY": "2025-02-03", "VERSION": "1.10", "URL": "a?b"}
+    assert dict(second.spec.env) == expected
+    assert dict(third.spec.env) == expected
+
+
 @pytest.mark.parametrize(
     ("text", "words"),
     [
         (b"name: a\nimagee: x\n", b"line 2: unknown key 'imagee'; did you mean image?"),
         (b'[{"name": "a"}, {"nam": "b"}]', b"item 1: unknown key 'nam'"),
         (b"env: {DEBUG: true}\n", b"line 1: env: "),
-        (b"cpu: 1\nname: 2025-02-30\n", b"line 2: name: day "),
-        (b"name: 2025-02-30\n", b"; put quotes"),
+        (b"cpu: 1\nenv:\n\tA: b\n", b"line 3: is not YAML: has a tab"),
+        (b"args: &a [*a]\n", b"too many or too deeply nested"),
+        pytest.param(b"args: " + b"[" * 100_000, b"too deeply nested", id="deep"),
         (b'{"priority": 1' + b"0" * 5000 + b"}", b"has a number with too many digits"),
         (b"a: [\n", b"is not YAML"),
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
         (b'{"name": "a", "name": "b"}', b"'name' is given twice"),
-        (b"env: {A: x, A: y}", b"env: 'A' is given twice"),
+        (b"env: {A: x, A: y}", b"line 1: 'A' is given twice"),
         (b"public_ports: [80, 0]", b"public_ports: must be from 1 to 65535"),
         (b"snapshot: a\nimage: b\n", b"snapshot: cannot be combined with image"),
         (b"processes: 0", b"line 1: processes: '0' is out of range"),

@@ -152,7 +152,7 @@ def test_variables(directory: Path, text: str, expanded: str) -> None:
         ("extends: web", "services.web.extends: refers to itself"),
         ("extends: {file: ../secret, service: a}", "services.web.extends: ../secret: is outside"),
         ("build: {dockerfile: ../secret}", "services.web.build.dockerfile: ../secret: is outside"),
-        ("image: twice", "services.web: has the key image twice"),
+        ("image: twice", "compose.yaml: line 1: 'image' is given twice"),
         ("mem_limit: much", "services.web.mem_limit: 'much' is not a size"),
         ("x-prism: {name: web}", "services.web.x-prism: no option name; there are allow,"),
         ("x-prism: {model: 5}", "services.web.x-prism.model: must be a text"),
@@ -702,7 +702,7 @@ def test_an_override_file_may_have_only_comments(directory: Path) -> None:
 
 def test_an_error_names_the_override_file_too(directory: Path) -> None:
     (directory / "compose.override.yaml").write_text("services: [")
-    with pytest.raises(ComposeError, match=r"compose\.override\.yaml: while parsing"):
+    with pytest.raises(ComposeError, match=r"compose\.override\.yaml: line 2: is not YAML"):
         read_one(directory, "user: a")
 
 

@@ -1,26 +1,34 @@
 """Compares Prism with `docker-compose config`, which needs no daemon: `make compare-compose`.
 
 That command prints a project as one file without variables, and with the long form of each key.
-Prism must find the same services in this file as in the original ones.
+Prism must find the same services in this file as in the original ones. Names and variables are taken
+from that file without Prism's reader, so that a fault of the reader cannot hide on both sides.
 """
 
 import argparse
+import contextlib
+import json
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, Final
 from unittest import mock
 
 from prism_client.compose.model import ComposeError, Project
 from prism_client.compose.reader import parse_project, read_project
 from tests.compose.generate import VARIABLES, write_project
+
+RESULTS: Final = ("same", "refused by both", "refused by Prism", "refused by Docker", "different")
+#: A file or a directory, and the environment in which both programs read it.
+Case = tuple[Path, Mapping[str, str]]
 
 
 def describe(project: Project, empty: set[str]) -> dict[str, Any]:
@@ -30,7 +38,7 @@ def describe(project: Project, empty: set[str]) -> dict[str, Any]:
         project: The project.
         empty: Warnings about directories that Prism does not send, which are left out.
     """
-    found: dict[str, Any] = {"name": project.name}
+    found: dict[str, Any] = {}
     for service in project.services:
         values = asdict(service)
         values |= values.pop("options")
@@ -48,26 +56,43 @@ def describe(project: Project, empty: set[str]) -> dict[str, Any]:
     return found
 
 
-def compare(path: Path) -> tuple[str, str]:
-    """Return the result for a file or a directory, and its explanation."""
-    name = "public" if path.is_file() else ""  # Prism would shorten a long one
-    arguments = ("--file", path.name, "--project-name", name) if name else ()
-    done = subprocess.run(
+def run_docker(case: Case) -> subprocess.CompletedProcess[str]:
+    """Run `docker-compose config`."""
+    path, environment = case
+    # Prism would shorten a long name.
+    arguments = ("--file", path.name, "--project-name", "public") if path.is_file() else ()
+    return subprocess.run(
         ("docker-compose", *arguments, "config", "--format=json"),
         cwd=path.parent if arguments else path,
-        env=VARIABLES | {"PATH": os.environ["PATH"]},
+        env={**environment, "PATH": os.environ["PATH"]},
         capture_output=True,
-        text=True,
-        timeout=60,
+        encoding="utf-8",
+        errors="replace",
+        timeout=300,
         check=False,
     )
+
+
+def compare(case: Case, done: subprocess.CompletedProcess[str]) -> tuple[str, str]:
+    """Return one of RESULTS, and its explanation. `done` is Docker's run."""
+    path, environment = case
+    refusal = done.stderr.strip().splitlines()[-1] if done.returncode else ""
+    printed = {} if refusal else json.loads(done.stdout)
+    services = printed.get("services", {})
+    # Docker Compose makes one of a last line without `=` and without a line end.
+    if any("" in each.get("environment", {}) for each in services.values()):
+        refusal = "a variable has no name, so Docker cannot create the container"
     try:
-        with mock.patch.dict(os.environ, HOME=VARIABLES["HOME"]):  # for ~ in paths
-            ours = read_project(path, name=name, variables=VARIABLES)
+        with (
+            mock.patch.dict(os.environ, HOME=VARIABLES["HOME"]),  # for ~ in paths
+            contextlib.chdir(path.parent if path.is_file() else path),
+        ):
+            name = "public" if path.is_file() else ""
+            ours = read_project(path, name=name, variables=environment)
     except ComposeError as error:
-        return "refused by both" if done.returncode else "refused by Prism", error.message
-    if done.returncode:
-        return "refused by Docker", done.stderr.strip().splitlines()[-1]
+        return "refused by both" if refusal else "refused by Prism", error.message
+    if refusal:
+        return "refused by Docker", refusal
     try:
         theirs = parse_project([done.stdout], Path("/"), VARIABLES)
     except ComposeError as error:
@@ -75,6 +100,14 @@ def compare(path: Path) -> tuple[str, str]:
     empty = {each for each in ours.warnings if "is outside of the project" in each}
     left = describe(ours, empty)
     right = describe(theirs, empty)
+    # The name of a sandbox has `-` in place of other signs.
+    left["name"] = ours.name.replace("-", "")
+    right["name"] = printed["name"].replace("-", "").replace("_", "")
+    left["services"] = sorted(each.name for each in ours.services)
+    right["services"] = sorted(services)
+    for service, values in services.items():
+        for key, value in values.get("environment", {}).items():
+            right[f"{service}.env.{key}"] = value and value.replace("$$", "$")
     differences = [
         f"{key}: {left.get(key)!r} in Prism, {right.get(key)!r} in Docker"
         for key in sorted(left.keys() | right.keys())
@@ -86,31 +119,33 @@ def compare(path: Path) -> tuple[str, str]:
 def program_missing() -> str:
     """Return why this machine cannot compare; empty if it can.
 
-    Debian 12 has version 1, which is another program and cannot print JSON.
+    Older versions read some files differently, and Debian's are older.
     """
     if shutil.which("docker-compose"):
         version = subprocess.check_output(("docker-compose", "version", "--short"), text=True)
-        if not version.startswith("1."):
+        if version.startswith(("5.", "dev")):  # the build of conda-forge has no number
             return ""
-    return "needs docker-compose 2 or later, for example from conda-forge"
+    return "needs docker-compose 5, which `make install-dev` gets if micromamba is installed"
 
 
-def generated(count: int, seed: int, top: Path) -> Iterator[Path]:
-    """Write projects, and yield their directories."""
+def generated(count: int, seed: int, top: Path) -> Iterator[Case]:
+    """Write projects. The same seed gives the same projects."""
     for number in range(count):
-        write_project(top / f"project-{number}", Random(f"{seed} {number}"))
-        yield top / f"project-{number}"
+        directory = top / f"project-{number}"
+        yield directory, write_project(directory, Random(f"{seed} {number}"))
 
 
-def report(title: str, paths: Iterator[Path]) -> Counter[str]:
+def report(title: str, cases: list[Case]) -> Counter[str]:
     """Print all results but "same", and return how often each occurs."""
     results: Counter[str] = Counter()
-    for path in paths:
-        result, explanation = compare(path)
-        results[result] += 1
-        if result != "same":
-            print(f"{path}: {result}\n    {explanation}", flush=True)
-    print(f"{title}: {', '.join(f'{count} {result}' for result, count in results.most_common())}")
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for case, done in zip(cases, pool.map(run_docker, cases), strict=True):
+            result, explanation = compare(case, done)
+            results[result] += 1
+            if result != "same":
+                own = [f"{key}={it}" for key, it in case[1].items() if key not in VARIABLES]
+                print(f"{case[0]}: {result}", *own, f"\n    {explanation}", flush=True)
+    print(f"{title}: {', '.join(f'{results[each]} {each}' for each in RESULTS)}")
     return results
 
 
@@ -125,18 +160,18 @@ def main() -> int:
     options = parser.parse_args()
     if reason := program_missing():
         sys.exit(f"compare-compose {reason}")
-    top = Path(tempfile.mkdtemp(prefix="compare-compose-"))
-    results = report("generated", generated(options.count, options.seed, top))
+    top = Path(tempfile.mkdtemp(prefix="compare-compose-")).resolve()
+    results = report("generated", list(generated(options.count, options.seed, top)))
     # A generator whose files are refused would compare nothing.
     has_failed = bool(results["different"]) or results["same"] < options.count / 2
     if not has_failed:
         shutil.rmtree(top)
     for directory in options.directories:
-        files = (
-            each
-            for each in sorted(directory.rglob("*compose*"))
+        files: list[Case] = [
+            (each, VARIABLES)
+            for each in sorted(directory.resolve().rglob("*compose*"))
             if each.suffix in (".yml", ".yaml")
-        )
+        ]
         has_failed |= bool(report(str(directory), files)["different"])
     return int(has_failed)
 

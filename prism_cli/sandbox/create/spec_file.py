@@ -23,6 +23,11 @@ from prism_formats.archive import links
 
 #: Three times the size of a file with 100,000 sandboxes and their labels.
 _FILE_BYTES_MAX: Final = 64 * 2**20
+#: With aliases, a short file can expand to any number of values. This allows 100,000 sandboxes
+#: with 100 values each.
+_VALUES_MAX: Final = 10_000_000
+#: Words that are flags besides true and false.
+_FLAGS: Final = {"yes": True, "on": True, "no": False, "off": False}
 
 
 def read_specs(path: str) -> list[dict[str, Any]]:
@@ -123,60 +128,43 @@ def _unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _yaml_entries(text: str, path: str) -> Iterator[_Entry]:
-    import yaml
+    from prism_formats import yaml_nodes
 
-    loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
-    loader.yaml_constructors = loader.yaml_constructors | {"tag:yaml.org,2002:int": _yaml_integer}
+    counted = 0
+
+    def count(values: int) -> None:
+        nonlocal counted
+        counted += values
+        if counted > _VALUES_MAX:
+            raise yaml_nodes.YamlError(None, yaml_nodes.TOO_MANY)
+
+    def convert(node: Any, depth: int) -> Any:
+        count(_VALUES_MAX if depth > yaml_nodes.DEPTH_MAX else 1)
+        if node.id == "sequence":
+            return [convert(each, depth + 1) for each in node.value]
+        if node.id == "mapping":
+            pairs = yaml_nodes.entries(node, count).items()
+            return {key: convert(each, depth + 1) for key, (_, each) in pairs}
+        value = yaml_nodes.to_scalar(node)
+        # Only a decimal integer is a number. Other forms stay as written, such as 022 and 1.10.
+        is_text = type(value) is float or (type(value) is int and str(value) != node.value)
+        return node.value if is_text else value
+
     try:
-        while loader.check_node():
-            document = loader.get_node()
-            if document.tag == "tag:yaml.org,2002:null":
+        for document in yaml_nodes.parse(text):
+            if document.id == "scalar" and yaml_nodes.to_scalar(document) is None:
                 continue  # there is nothing between two lines with ---
-            is_list = isinstance(document, yaml.SequenceNode)
-            for node in document.value if is_list else [document]:
-                yield _yaml_entry(loader, node, path)
-    except yaml.YAMLError as error:
-        mark = getattr(error, "problem_mark", None)
-        line = f" line {mark.line + 1}:" if mark is not None else ""
-        problem = getattr(error, "problem", None) or str(error)
-        raise _usage_error(f"{path}:{line} is not YAML: {problem}") from None
-    except RecursionError:
-        raise _usage_error(f"{path}: is nested too deeply") from None
-    finally:
-        loader.dispose()
-
-
-def _yaml_integer(loader: Any, node: Any) -> int | str:
-    """Return a decimal integer. Other forms stay text: YAML reads 022 as 18, and 1:30 as 90."""
-    number: int = loader.construct_yaml_int(node)
-    return number if str(number) == node.value else str(node.value)
-
-
-def _yaml_entry(loader: Any, node: Any, path: str) -> _Entry:
-    import yaml
-
-    if not isinstance(node, yaml.MappingNode):
-        line = node.start_mark.line + 1
-        raise _usage_error(f"{path}: line {line}: is not a mapping with keys such as cpu: 1")
-    values: dict[str, Any] = {}
-    locations: dict[str, str] = {}
-    for key_node, value_node in node.value:
-        location = f"{path}: line {key_node.start_mark.line + 1}"
-        key = str(key_node.value)
-        if key in values:
-            raise _usage_error(f"{location}: {shorten(key)} is given twice")
-        try:
-            is_new = value_node not in loader.constructed_objects  # else `<<` is merged already
-            if is_new and isinstance(value_node, yaml.MappingNode):
-                _unique_pairs([(str(name.value), item) for name, item in value_node.value])
-            values[key] = loader.construct_object(value_node, deep=True)
-        except _RepeatedKeyError as error:
-            raise _usage_error(f"{location}: {key}: {shorten(error.key)} is given twice") from None
-        except (ValueError, LookupError, AttributeError, ArithmeticError) as error:
-            # PyYAML raises these for a value that looks like a date or a number but is not valid.
-            raise _usage_error(f"{location}: {key}: {error}; put quotes around text") from None
-        locations[key] = location
-    return _Entry(values, locations)
+            for node in document.value if document.id == "sequence" else [document]:
+                if node.id != "mapping":
+                    problem = "is not a mapping with keys such as cpu: 1"
+                    raise yaml_nodes.YamlError(node.start_mark, problem)
+                entries = yaml_nodes.entries(node, count).items()
+                yield _Entry(
+                    {name: convert(value, 1) for name, (_, value) in entries},
+                    {name: f"{path}: line {key.start_mark.line + 1}" for name, (key, _) in entries},
+                )
+    except yaml_nodes.YamlError as error:
+        raise _usage_error(f"{path}: {error}") from None
 
 
 # ── Values ───────────────────────────────────────────────────────────────────────────────────────
@@ -267,6 +255,8 @@ def _texts(value: Any) -> list[str]:
 
 
 def _flag(value: Any) -> bool:
+    if isinstance(value, str) and value.lower() in _FLAGS:
+        return _FLAGS[value.lower()]
     if not isinstance(value, bool):
         raise typer.BadParameter(f"{shorten(str(value))} is not true or false")
     return value

@@ -25,7 +25,6 @@ from prism_client import InvalidArgumentError, PrismError, SandboxOptions
 from prism_client.aio.composing.start import run_all
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name
-from prism_client.compose.variables import read_limited
 from prism_client.containers.host_config import GPU
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options
 from prism_client.integrations.harbor.options import PrismOptions
@@ -135,9 +134,9 @@ class TaskDefinition(BaseEnvironment):
             **harbor_variables.to_env_dict(),
             **legacy_log_mount_env_vars(self._mounts, host_value="source"),
         }
-        texts = [first, *map(read_limited, self._compose_files), last]
+        files = [first, *map(Path, self._compose_files), last]
         name = to_project_name(self.environment_name)
-        project = parse_project(texts, self.environment_dir, variables, name=name)
+        project = parse_project(files, self.environment_dir, variables, name=name)
         services = [
             replace(each, build=None) if is_prebuilt and each.name == MAIN else each
             for each in project.services
