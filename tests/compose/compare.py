@@ -94,7 +94,7 @@ def compare(case: Case, done: subprocess.CompletedProcess[str]) -> tuple[str, st
     if refusal:
         return "refused by Docker", refusal
     try:
-        theirs = parse_project([done.stdout], Path("/"), VARIABLES)
+        theirs = parse_project([done.stdout], Path("/"), VARIABLES, profiles=["*"])
     except ComposeError as error:
         return "different", f"what Docker prints is refused: {error.message}"
     empty = {each for each in ours.warnings if "is outside of the project" in each}
@@ -163,7 +163,7 @@ def main() -> int:
     top = Path(tempfile.mkdtemp(prefix="compare-compose-")).resolve()
     results = report("generated", list(generated(options.count, options.seed, top)))
     # A generator whose files are refused would compare nothing.
-    has_failed = bool(results["different"]) or results["same"] < options.count / 2
+    has_failed = bool(results["different"]) or results["same"] < options.count * 0.75
     if not has_failed:
         shutil.rmtree(top)
     for directory in options.directories:

@@ -191,7 +191,7 @@ def write_project(directory: Path, random: Random) -> dict[str, str]:
 
     image = "image: busybox"
     services = f"services:\n  db: {{{image}}}\n  debug: {{{image}, profiles: [debug]}}\n"
-    base = _ANCHORS + _SHARED.replace("a.env", "../a.env").replace("$SET", "abc") + services
+    base = _ANCHORS + _SHARED + services
     _save(directory / "sub/base.yaml", base + _service(random, "base", image), random)
     head = random.choice(("", "---\n", "version: '3.8'\n")) + random.choice(
         ("", "name: my_${SET}\n", "name: My.App\n")
