@@ -131,9 +131,7 @@ def _explain(error: yaml.MarkedYAMLError, rest: str) -> str:
     return str(error.problem)
 
 
-def entries(
-    node: Any, count: Callable[[int], None], depth: int = 0
-) -> dict[str, tuple[Any, Any]]:
+def entries(node: Any, count: Callable[[int], None], depth: int = 0) -> dict[str, tuple[Any, Any]]:
     """Return the nodes of each key and value of a mapping, with those of the merge key `<<`.
 
     Args:

@@ -1,5 +1,6 @@
 """Reads compose files, and converts their YAML to values as Docker Compose does."""
 
+from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -121,10 +122,16 @@ class Parser:
             self.count(len(node.value) - len(items), where)
             return [self._convert(each, keys, depth + 1, document, variables) for each in items]
         mapping = {}
-        for key, (_, value) in self._yaml.entries(node, partial(self.count, where=where)).items():
-            if value.tag in _TAGS:
-                self.count(1, where)
-                document.replaced.append((*keys, key))
+        count = partial(self.count, where=where)
+        entries = self._yaml.entries(node, count)
+        if tagged := [key for key, (_, value) in entries.items() if value.tag in _TAGS]:
+            document.replaced += [(*keys, key) for key in tagged]
+            # As in Docker, `!reset` does not remove what `<<` adds to the same mapping.
+            rest = copy(node)
+            rest.value = [each for each in node.value if each[1].tag != "!reset"]
+            entries = self._yaml.entries(rest, count)
+            count(len(tagged))
+        for key, (_, value) in entries.items():
             if value.tag != "!reset":
                 mapping[key] = self._convert(value, (*keys, key), depth + 1, document, variables)
         return mapping

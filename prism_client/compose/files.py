@@ -229,6 +229,8 @@ class Loader:
         self._parser.count(len(values), where)
         extends = values.pop("extends", None)
         _to_long_form(values, scope, f"{where}.")
+        if any(document is each for each in self._extended.values()):
+            _remove_repeated(values)  # Docker loads such a file by itself first
         if not extends:
             return values
         where += ".extends"

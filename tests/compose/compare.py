@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -50,7 +51,12 @@ def describe(project: Project, empty: set[str]) -> dict[str, Any]:
         del values["is_default"]  # Docker does not print extensions
         values["cpu"] = float(values.get("cpu", 0))
         values |= {f"env.{name}": value for name, value in values.pop("env").items()}
-        for key in ("hostnames", "ports", "mounts"):
+        values["extra_hosts"] = [
+            re.sub("[:=]", "=", it, count=1) for it in values.get("extra_hosts", ())
+        ]
+        # What Docker prints has no directory, so each path is inside.
+        values["writable_binds"] = [(it.source, it.target) for it in service.writable_binds]
+        for key in ("hostnames", "ports", "mounts", "extra_hosts"):
             values[key] = sorted(values.get(key, ()))
         found |= {f"{service.name}.{key}": value for key, value in values.items()}
     return found

@@ -197,7 +197,12 @@ def write_project(directory: Path, random: Random) -> dict[str, str]:
         ("", "name: my_${SET}\n", "name: My.App\n")
     )
     head += random.choice(
-        ("", "", "include: [sub/base.yaml]\n", "include: [{path: sub/base.yaml, env_file: b.env}]\n")
+        (
+            "",
+            "",
+            "include: [sub/base.yaml]\n",
+            "include: [{path: sub/base.yaml, env_file: b.env}]\n",
+        )
     )
     first = random.choice((image, "<<: *common", "extends: {file: sub/base.yaml, service: base}"))
     text = (
