@@ -81,7 +81,7 @@ def find_files(directory: Path, variables: Expander, environment: Mapping[str, s
             if not os.path.isfile(directory / name):
                 raise ComposeError(f"COMPOSE_FILE: there is no file {name!r} in {directory}")
         return [directory / name for name in names]
-    files = []
+    files: list[Path] = []
     for candidates in (_FILE_NAMES, _OVERRIDE_NAMES):
         found = [name for name in candidates if os.path.isfile(directory / name)]
         if not found and not files:

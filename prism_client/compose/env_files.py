@@ -9,6 +9,7 @@ from typing import Final
 from prism_client.compose.documents import read_file
 from prism_client.compose.model import ComposeFileError
 from prism_client.compose.variables import Expander
+from prism_contract.numerals import parse_integer
 from prism_contract.text_files import FILE_BYTES_MAX, TextFileError, require_utf8
 
 #: It is an error if the values of an env file expand to more characters in total.
@@ -98,7 +99,7 @@ def read_raw_file(path: Path, known: Expander) -> dict[str, str]:
 def _unescape(match: re.Match[str]) -> str:
     octal, digits, character = match.groups()
     if octal:
-        return chr(int(octal, 8))
+        return chr(parse_integer(octal, base=8))
     # Docker Compose drops the zero of a number that is not a character.
     return _ESCAPES.get(character, match[0]) if digits is None else f"\\{digits}"
 

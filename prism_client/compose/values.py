@@ -42,7 +42,9 @@ class Timestamp(str):
             return None
         try:
             parts = (year, month, day, hour, minute, second)
-            time = datetime(*(parse_integer(each or "0") for each in parts))  # type: ignore[arg-type]
+            time = datetime.fromisoformat(
+                "{}-{}-{} {}:{}:{}".format(*(it.zfill(2) for it in parts))
+            )
         except ValueError:
             return None
         offset = zone.replace(":", "")

@@ -1,8 +1,8 @@
 """Compares Prism with `docker-compose config`, which needs no daemon: `make compare-compose`.
 
 That command prints a project as one file without variables, and with the long form of each key.
-Prism must find the same services in this file as in the original ones. Names and variables are taken
-from that file without Prism's reader, so that a fault of the reader cannot hide on both sides.
+Prism must find the same services in this file as in the original ones. Names and variables are
+taken from it without Prism's reader, so that a fault of the reader cannot hide on both sides.
 """
 
 import argparse
@@ -144,13 +144,15 @@ def generated(count: int, seed: int, top: Path) -> Iterator[Case]:
 def report(title: str, cases: list[Case]) -> Counter[str]:
     """Print all results but "same", and return how often each occurs."""
     results: Counter[str] = Counter()
+    # The threads end before `compare` changes the environment and the directory of this process.
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for case, done in zip(cases, pool.map(run_docker, cases), strict=True):
-            result, explanation = compare(case, done)
-            results[result] += 1
-            if result != "same":
-                own = [f"{key}={it}" for key, it in case[1].items() if key not in VARIABLES]
-                print(f"{case[0]}: {result}", *own, f"\n    {explanation}", flush=True)
+        runs = list(pool.map(run_docker, cases))
+    for case, done in zip(cases, runs, strict=True):
+        result, explanation = compare(case, done)
+        results[result] += 1
+        if result != "same":
+            own = [f"{key}={it}" for key, it in case[1].items() if key not in VARIABLES]
+            print(f"{case[0]}: {result}", *own, f"\n    {explanation}", flush=True)
     print(f"{title}: {', '.join(f'{results[each]} {each}' for each in RESULTS)}")
     return results
 

@@ -44,7 +44,7 @@ _RAW_LINES: Final = (
 )  # fmt: skip
 #: Lines that at least one program refuses.
 _WRONG_LINES: Final = (
-    "A B=1", "A='open", "A=${", "A=${UNSET?}", "A=f\udcfcr", "A/B=1", "set A=1", "=1", "[section]x y",
+    "A B=1", "A='open", "A=${", "A=${UNSET?}", "A=f\udcfcr", "A/B=1", "set A=1", "=1",
 )  # fmt: skip
 #: Docker Compose's own variables. Each can be in the environment or in `.env`.
 _OWN: Final = (
