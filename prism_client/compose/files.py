@@ -142,8 +142,8 @@ class Loader:
             for document in self._parser.parse(text, name, scope.variables):
                 contents = self._load_document(document, scope)
                 merged = _merge(_without(merged, document.replaced, scope), contents)
-                for service in merged["services"].values():
-                    _remove_repeated(service)
+                for key in contents["services"]:
+                    _remove_repeated(merged["services"][key])
         values = scope.variables.values
         for service in merged["services"].values():
             if (build := service.get("build")) is not None:
