@@ -63,6 +63,8 @@ class Parser:
             raise ComposeError("compose files need PyYAML: pip install pyyaml") from None
         self._yaml = yaml_nodes
         self._values = 0
+        #: The number of `!reset` tags so far.
+        self._resets = 0
 
     def parse(self, text: str, name: str, variables: Expander | None) -> list[Document]:
         """Return the documents of a file.
@@ -120,18 +122,24 @@ class Parser:
         if node.id == "sequence":
             items = [each for each in node.value if each.tag != "!reset"]
             self.count(len(node.value) - len(items), where)
+            self._resets += len(node.value) - len(items)
             return [self._convert(each, keys, depth + 1, document, variables) for each in items]
         mapping = {}
         count = partial(self.count, where=where)
         entries = self._yaml.entries(node, count)
         if tagged := [key for key, (_, value) in entries.items() if value.tag in _TAGS]:
             document.replaced += [(*keys, key) for key in tagged]
+            self._resets += sum(entries[key][1].tag == "!reset" for key in tagged)
             # As in Docker, `!reset` does not remove what `<<` adds to the same mapping.
             rest = copy(node)
             rest.value = [each for each in node.value if each[1].tag != "!reset"]
             entries = self._yaml.entries(rest, count)
             count(len(tagged))
         for key, (_, value) in entries.items():
+            resets = self._resets
             if value.tag != "!reset":
                 mapping[key] = self._convert(value, (*keys, key), depth + 1, document, variables)
+            if value.tag == "!override" and self._resets > resets:
+                problem = "Docker reads !reset inside !override as a text: remove that entry"
+                raise self._yaml.YamlError(value.start_mark, problem)
         return mapping

@@ -52,6 +52,11 @@ def test_yaml_that_docker_reads_is_read(tmp_path: Path, text: str) -> None:
         ("compose.override.yaml", b"#\n\x1a", "line 2: is not YAML: has the control character"),
         ("compose.override.yaml", b"#\n# \xe9\n", "line 2: is not UTF-8"),
         ("compose.override.yaml", _WEB.encode("utf-16"), "line 1: is UTF-16"),
+        (
+            "compose.override.yaml",
+            b"#\nx-a: !override {b: !reset c}",
+            "line 2: Docker reads !reset",
+        ),
         (".env", "A=1".encode("utf-16"), "line 1: is UTF-16"),
         (".env", b"A=1\nB C=2\n", "line 2: use NAME=VALUE"),
         ("a.env", b"A=1\nB='a\n\xe9'\n", "line 3: is not UTF-8"),
