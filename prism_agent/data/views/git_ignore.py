@@ -5,7 +5,10 @@ import posixpath
 import re
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain
 from typing import Final, NamedTuple
 
 from prism_agent.data.views.view import PATH_BYTES_MAX, View
@@ -20,6 +23,10 @@ _RULES_BYTES_MAX: Final = MIB
 _INDEX_BYTES_MAX: Final = 128 * MIB
 #: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
 _CPU_S: Final = 30.0
+#: The longest key of a rule. Each length costs one lookup for each byte of a path.
+_KEY_BYTES_MAX: Final = 8
+#: Up to this number of rules, trying all of them is faster than these lookups.
+_UNINDEXED_RULES_MAX: Final = 16
 _CLASSES: Final = {
     b"alnum": b"0-9A-Za-z", b"alpha": b"A-Za-z", b"blank": b" \t", b"cntrl": b"\0-\37\177",
     b"digit": b"0-9", b"graph": b"!-~", b"lower": b"a-z", b"print": b" -~", b"upper": b"A-Z",
@@ -31,12 +38,65 @@ _TOKEN: Final = re.compile(rb"\[([!^]?+)(\]?+(?:\[:\w+:\]|\\.|[^]])*+)\]|\*+|\\?
 _MEMBER: Final = re.compile(rb"\[:(\w+):\]|\\?(.)(?:-\\?(.))?")
 
 
-class Rule(NamedTuple):
-    """A line of `.gitignore`. Its pattern matches a relative path with a slash at the end."""
+@dataclass
+class Rule:
+    """A line of `.gitignore`.
 
-    pattern: re.Pattern[bytes]
+    Attributes:
+        glob: Matches paths that are relative to the directory of the file.
+    """
+
+    glob: bytes
     is_negated: bool
     is_for_directories: bool
+
+    @cached_property
+    def pattern(self) -> re.Pattern[bytes]:
+        """Matches a relative path with a slash at the end. Most rules never need it."""
+        return re.compile(_translate(self.glob))
+
+    def keys(self) -> Iterator[bytes]:
+        """Yield texts that each matching path contains, if it has a slash at both ends."""
+        literals = [b""]
+        for token in _TOKEN.finditer(b"/" + self.glob + b"/"):
+            if token[0].startswith((b"*", b"?", b"[")):
+                literals.append(b"")
+            else:
+                literals[-1] += token[0][-1:]
+        for literal in sorted(literals, key=len, reverse=True):
+            if literal.strip(b"/"):
+                yield from _substrings(literal, min(len(literal), _KEY_BYTES_MAX))
+
+
+class _RuleIndex:
+    """The rules of one directory. Each is stored under one of its keys, so a path tries few."""
+
+    def __init__(self) -> None:
+        self._rules: list[Rule] = []
+        #: Indexes into `_rules`. A rule without keys has the empty key, which all paths contain.
+        self._by_key: dict[bytes, list[int]] = {}
+        self._key_lengths = set[int]()
+
+    def add(self, rule: Rule) -> None:
+        """Add a rule that overrides the earlier ones."""
+        key = min(rule.keys(), key=lambda it: len(self._by_key.get(it, ())), default=b"")
+        self._by_key.setdefault(key, []).append(len(self._rules))
+        self._key_lengths.add(len(key))
+        self._rules.append(rule)
+
+    def candidates(self, path: bytes) -> Iterable[Rule]:
+        """Return the rules that may match a path with a slash at both ends, the last rule first."""
+        if len(self._rules) <= _UNINDEXED_RULES_MAX:
+            return reversed(self._rules)
+        keys = set[bytes]()
+        for length in self._key_lengths:
+            keys |= self._by_key.keys() & _substrings(path, length)
+        found = sorted(chain.from_iterable(map(self._by_key.__getitem__, keys)), reverse=True)
+        return map(self._rules.__getitem__, found)
+
+
+def _substrings(text: bytes, length: int) -> list[bytes]:
+    return [text[start : start + length] for start in range(len(text) - length + 1)]
 
 
 class _Directory(NamedTuple):
@@ -45,7 +105,7 @@ class _Directory(NamedTuple):
     #: The path of its repository, and the result of `parse_index` for it.
     root: bytes = b""
     tracked: set[int] | None = None
-    rules: tuple[Rule, ...] = ()
+    rules: _RuleIndex | None = None
     is_ignored: bool = False
 
 
@@ -96,11 +156,14 @@ class IgnoredFiles:
         if parent.is_ignored or parent.tracked is None or (self._top + b"/").startswith(path):
             return parent.is_ignored
         for directory in reversed(self._stack):
-            for pattern, is_negated, is_for_directories in reversed(directory.rules):
+            if directory.rules is None or directory.root != parent.root:
+                continue
+            self._on_part()
+            for rule in directory.rules.candidates(path[len(directory.path) - 1 :]):
                 self._on_part()
-                applies = directory.root == parent.root and (is_directory or not is_for_directories)
-                if applies and pattern.fullmatch(path, len(directory.path)):
-                    return not is_negated
+                applies = is_directory or not rule.is_for_directories
+                if applies and rule.pattern.fullmatch(path, len(directory.path)):
+                    return not rule.is_negated
         return False
 
     def _open(self, path: bytes) -> _Directory:
@@ -124,11 +187,11 @@ class IgnoredFiles:
         if tracked is None:
             return _Directory(path)
         own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
-        rules = list[Rule]()
+        rules = _RuleIndex()
         for rule in (it for each in (text, own) for it in parse_rules(each)):
             self._on_part()
-            rules.append(rule)
-        return _Directory(path, root, tracked, tuple(rules))
+            rules.add(rule)
+        return _Directory(path, root, tracked, rules if text or own else None)
 
     def _read(self, path: bytes, bytes_max: int = PATH_BYTES_MAX) -> bytes:
         self._on_part()
@@ -198,7 +261,7 @@ def parse_rules(text: bytes) -> Iterator[Rule]:
                 problem = "a rule of what git ignores is too long: ask for the ignored files too"
                 raise OSError(errno.E2BIG, problem)
             path = body.removeprefix(b"/") if b"/" in body else b"**/" + body
-            yield Rule(re.compile(_translate(path)), line.startswith(b"!"), line.endswith(b"/"))
+            yield Rule(path, line.startswith(b"!"), line.endswith(b"/"))
 
 
 def _translate(path: bytes) -> bytes:

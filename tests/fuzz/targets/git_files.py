@@ -9,4 +9,7 @@ def run(data: bytes) -> None:
     parse_index(data)
     with contextlib.suppress(OSError):
         for rule in parse_rules(data):
-            rule.pattern.fullmatch(b"a/" * 50 + b"a" * 200 + b"/")
+            keys = [*rule.keys()]
+            for path in (b"a/" * 50 + b"a" * 200 + b"/", b"a/", b"a/b/", b"ab/"):
+                if rule.pattern.fullmatch(path):
+                    assert all(key in b"/" + path for key in keys)

@@ -5,13 +5,14 @@ import errno
 import io
 import os
 import random
+import re
 import shutil
 import stat
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import pytest
 
@@ -20,7 +21,7 @@ from prism_agent.data.images.merged import overlay_prefix
 from prism_agent.data.snapshots.tree import WHITEOUT, Directory, File, Piece, Tree
 from prism_agent.data.views.archives import write_archive, write_layer
 from prism_agent.data.views.diff import Comparison, walk
-from prism_agent.data.views.git_ignore import IgnoredFiles
+from prism_agent.data.views.git_ignore import IgnoredFiles, Rule
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import Layout, View
@@ -227,7 +228,10 @@ def test_a_patch_leaves_out_what_git_ignores(tmp_path: Path, view: Make, init: s
     assert applied == shell(tmp_path / "new/repo", "git add -A; git ls-files -s")
 
 
-def test_random_rules_ignore_the_same_files_as_in_git(tmp_path: Path, view: Make) -> None:
+@pytest.mark.parametrize("unrelated", [b"", b"other\n" * 20], ids=["few rules", "indexed rules"])
+def test_random_rules_ignore_the_same_files_as_in_git(
+    tmp_path: Path, view: Make, unrelated: bytes
+) -> None:
     choice = random.Random(1)
     tokens = [
         *b"a b a b / / *? a*b ? /**/ /* ! # [ ] [!a] []a] [a-b] [[:alpha:]] \\*".split(),
@@ -244,7 +248,7 @@ def test_random_rules_ignore_the_same_files_as_in_git(tmp_path: Path, view: Make
             for _ in range(5)
         )
         files |= {b"%d/%s" % (number, name): b"" for name in names}
-        files[b"%d/.gitignore" % number] = b"\n".join(lines) + b"\n"
+        files[b"%d/.gitignore" % number] = unrelated + b"\n".join(lines) + b"\n"
     repo = fill(tmp_path / "repo", files)
     added = shell(
         repo, "git init -q; git read-tree --empty; git ls-files -zo -x slow --exclude-standard"
@@ -254,8 +258,23 @@ def test_random_rules_ignore_the_same_files_as_in_git(tmp_path: Path, view: Make
     assert found == {*added.split(b"\0")[:-1]}
 
 
+@pytest.mark.parametrize("rule", [b"**/n%d/*.o", b"**/*n%d*.o", b"**/generated/**/n%d/?.o"])
+def test_a_path_tries_few_of_many_rules(
+    tmp_path: Path, view: Make, monkeypatch: pytest.MonkeyPatch, rule: bytes
+) -> None:
+    numbers = range(1000, 1500)
+    repo = fill(tmp_path / "r", {b".gitignore": b"\n".join(rule % it for it in numbers)})
+    shell(repo, "git init; git read-tree --empty")
+    ignored = IgnoredFiles(view(repo), b"/")
+    assert b"/source" not in ignored
+    pattern = PropertyMock(return_value=re.compile(b"(?!)"))
+    monkeypatch.setattr(Rule, "pattern", pattern)
+    assert not any(b"/generated/n%d/a.o" % it in ignored for it in numbers)
+    assert len(numbers) <= pattern.call_count < 30 * len(numbers)
+
+
 @pytest.mark.parametrize(
-    "rules", [(b"[" * 1023 + b"\n") * 1024, b"a\n" * 500], ids=["slow to parse", "slow to match"]
+    "rules", [(b"[" * 1023 + b"\n") * 1024, b"[a]\n" * 500], ids=["slow to parse", "slow to match"]
 )
 def test_hostile_rules_get_little_time(
     tmp_path: Path, view: Make, monkeypatch: pytest.MonkeyPatch, rules: bytes
