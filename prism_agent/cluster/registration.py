@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -30,12 +30,15 @@ class NodeData(NamedTuple):
         objects: For each object's reference: whether this node has only a part of the object.
         unlisted: The number of further complete objects that are not listed.
         sizes: By reference: what counts for quotas in bytes, and the digest of a pulled image.
+        changed: The references whose entries may differ from the previous result of the same
+            function; None if any may differ.
     """
 
     images: Sequence[str] = ()
     objects: Mapping[str, bool] = MappingProxyType({})
     unlisted: int = 0
     sizes: Mapping[str, tuple[int, str]] = MappingProxyType({})
+    changed: Collection[str] | None = None
 
     def entry(self, reference: str) -> agent_pb2.ReportedObject:
         """Return the entry of the inventory for a reference."""
@@ -67,34 +70,44 @@ class ReportedImages:
     def current(self) -> agent_pb2.NodeImages:
         """Return the images for a registration."""
         self._reported = NodeData()
-        return self._report(self._images())
+        self._reported_s = time.monotonic()
+        return self._report(self._images()._replace(changed=None))
 
     def _report(self, current: NodeData) -> agent_pb2.NodeImages:
         """Return the differences to the last report."""
         before = self._reported
         self._reported = current
-        self._reported_s = time.monotonic()
-        references = {**current.objects, **current.sizes}
-        listed = [
-            current.entry(each)
-            for each in references
-            if before.objects.get(each) is not current.objects.get(each)
-            or before.sizes.get(each) != current.sizes.get(each)
-        ]
-        return agent_pb2.NodeImages(
-            images=current.images,
-            inventory=agent_pb2.Inventory(listed=listed, unlisted=current.unlisted),
-            gone={*before.objects, *before.sizes} - references.keys(),
+        references = current.changed
+        if references is None:
+            references = {**current.objects, **current.sizes, **before.objects, **before.sizes}
+        report = agent_pb2.NodeImages(
+            images=current.images, inventory=agent_pb2.Inventory(unlisted=current.unlisted)
         )
+        for each in references:
+            is_partial = current.objects.get(each)
+            size = current.sizes.get(each)
+            if is_partial is before.objects.get(each) and size == before.sizes.get(each):
+                continue
+            if is_partial is None and size is None:
+                report.gone.append(each)
+            else:
+                report.inventory.listed.append(current.entry(each))
+        return report
 
     def changes(self) -> agent_pb2.NodeImages | None:
         """Return the images for a heartbeat; None if there is nothing to report yet."""
         is_early = time.monotonic() - self._reported_s < _IMAGES_INTERVAL_S
         is_urgent = self._urgent.is_set()
         self._urgent.clear()
-        if (is_early and not is_urgent) or (current := self._images()) == self._reported:
+        if is_early and not is_urgent:
             return None
-        return self._report(current)
+        before = self._reported
+        report = self._report(current := self._images())
+        is_same = current.images == before.images and current.unlisted == before.unlisted
+        if is_same and not report.gone and not report.inventory.listed:
+            return None
+        self._reported_s = time.monotonic()
+        return report
 
     def report_now(self) -> None:
         """Wake up `wait_urgent`, and make the next call of `changes` report all changes."""

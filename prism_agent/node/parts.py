@@ -47,7 +47,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.inventory import build_inventory, build_sizes
+from prism_agent.data.replicas.inventory import Inventory
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.meter import SnapshotMeter
@@ -477,7 +477,8 @@ class AgentParts:
         yield from (self.content.run, self.content.keep_scrubbing)
         if self.session is not None:
             meter = SnapshotMeter(local.snapshots, local.sandboxes.access.layers_with_owners)
-            report = partial(self._images_to_report, local.snapshots, meter)
+            inventory = Inventory(self.store, local.snapshots, meter.take_changes)
+            report = partial(self._images_to_report, local.snapshots, inventory)
             yield meter.run
             yield partial(self.session.run, node, report)
             yield partial(AgentCertificate(self._settings, self._data).keep, self.session)
@@ -506,13 +507,12 @@ class AgentParts:
         users = (each for each in (self._sandboxes, self._snapshots) if each is not None)
         return {use for user in users for use in user.image_uses()}
 
-    def _images_to_report(self, snapshots: SnapshotStore, meter: SnapshotMeter) -> NodeData:
+    def _images_to_report(self, snapshots: SnapshotStore, inventory: Inventory) -> NodeData:
         others = describe_rescued(self._settings.data_dir)
         if self._downloads is not None:
             others += self._downloads.describe_unsaved()
         names = sorted(names_to_report(self.store, snapshots.references))
-        listed, unlisted = build_inventory(self.store, snapshots, others)
-        return NodeData(names, listed, unlisted, build_sizes(self.store, meter.sizes(), listed))
+        return NodeData(names, *inventory.build(others))
 
     def _report_images(self) -> None:
         if self.session is not None:

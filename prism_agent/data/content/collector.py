@@ -126,7 +126,8 @@ class Collector:
             while batch := {*itertools.islice(waiting, _BATCH)}:
                 if garbage := self._records.unreferenced(batch):
                     # A database that the disk has damaged since the start can miss a record.
-                    garbage.difference_update(*(it.complete_blobs() for it in self._kinds.values()))
+                    for kept in (it.complete_blobs() for it in self._kinds.values()):
+                        garbage = {it for it in garbage if it not in kept}
                     # Otherwise a power failure could bring back a record without its data.
                     await self._records.flush()
                     await self._remove(self._without_used(self._records.unreferenced(garbage)))

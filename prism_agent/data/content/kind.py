@@ -73,6 +73,6 @@ class Kind:
         """Return the records whose missing data is wanted, each with the call that fetches it."""
         return {}
 
-    def complete_blobs(self) -> Iterable[str]:
+    def complete_blobs(self) -> Collection[str]:
         """Return the blobs that must be repaired if they lose a chunk."""
         return ()

@@ -498,9 +498,9 @@ class ImageStore(Kind):
         """Return the images that are fetched in the background."""
         return self._assembler.to_complete()
 
-    def complete_blobs(self) -> Iterable[str]:
+    def complete_blobs(self) -> Collection[str]:
         """Return the layers of the complete images."""
-        return (layer.blob for each in self.records() if each.is_complete for layer in each.layers)
+        return {layer.blob for each in self.records() if each.is_complete for layer in each.layers}
 
 
 def not_here(name: OwnedName) -> NotFoundError:

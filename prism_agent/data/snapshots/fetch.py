@@ -81,7 +81,7 @@ class SnapshotFetcher:
         """Yield the sources of a layer. Sources that failed recently come last."""
         offers: dict[str, tuple[Sequence[str], Sequence[Source]]]
         # Complete snapshots count too, because the disk can lose their chunks.
-        having = [each for each in self._store.all() if blob_id in each.blobs]
+        having = self._store.with_layer(blob_id)
         offers = {each.name: (each.blobs, ()) for each in having}
         offers |= self._open_offers()
         # Ask first for the snapshots of sandboxes: the others may have been removed.
@@ -159,9 +159,9 @@ class SnapshotFetcher:
 
     def _admit(self, snapshot: Snapshot, lease: Lease) -> None:
         """Charge a project for the layers that it does not have here. Raises an OSError."""
-        known = self._store.paid_layers(snapshot.owner)
+        unpaid = self._store.unpaid_layers(snapshot.owner, snapshot.blobs)
         accounts = self._store.content.accounts
-        if accounts.charge(lease, sum(size for it, size in snapshot.layers if it not in known)):
+        if accounts.charge(lease, sum(size for it, size in snapshot.layers if it in unpaid)):
             accounts.check_share(snapshot.owner, lease.spaces)
 
     async def _store_snapshot(

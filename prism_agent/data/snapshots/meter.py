@@ -15,6 +15,7 @@ from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_PAUSED
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.table import age
 from prism_agent.data.snapshots.tree import PART_BYTES
 from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
@@ -68,6 +69,14 @@ class SnapshotMeter:
         store.sizes = self._sizes_with_paused
         store.stacks = used
         self._by_owner = defaultdict[str, _Measurement](_Measurement)
+        #: The names of the snapshots that may have no size yet.
+        self._unestimated = store.table.watch()
+        #: The names of the snapshots that have changed since the last measurement began.
+        self._unmeasured = store.table.watch()
+        #: The result of `used` at that time; None if the measurement has failed.
+        self._measured_stacks: set[tuple[str, _Stack]] | None = None
+        #: For `take_changes`.
+        self._changes: dict[str, int | None] = {}
 
     def sizes(self) -> dict[str, int]:
         """Return the sizes for prism.agent.v1.ReportedObject, by reference.
@@ -75,7 +84,19 @@ class SnapshotMeter:
         Until the next measurement, a new snapshot has an estimate, and a removed one keeps its
         size, because later snapshots may have its chunks.
         """
-        for snapshot in self._snapshots():
+        self._estimate()
+        return {key: size for it in self._by_owner.values() for key, size in it.sizes.items()}
+
+    def take_changes(self) -> dict[str, int | None]:
+        """Return how `sizes` has changed since the last call. None is a removal."""
+        self._estimate()
+        changes = self._changes
+        self._changes = {}
+        return changes
+
+    def _estimate(self) -> None:
+        snapshots = filter(None, map(self._store.find, sorted(self._unestimated)))
+        for snapshot in sorted(snapshots, key=age, reverse=True):
             known = self._by_owner[snapshot.owner]
             is_paused = snapshot.kind == SNAPSHOT_KIND_PAUSED
             if snapshot.reference not in (sizes := known.paused if is_paused else known.sizes):
@@ -87,7 +108,8 @@ class SnapshotMeter:
                 sizes[snapshot.reference] = size_bytes
                 if not is_paused:
                     known.contents.add(layers_digest(snapshot.blobs))
-        return {key: size for it in self._by_owner.values() for key, size in it.sizes.items()}
+                    self._changes[snapshot.reference] = size_bytes
+        self._unestimated.clear()
 
     def _sizes_with_paused(self) -> dict[str, int]:
         sizes = self.sizes()
@@ -103,15 +125,21 @@ class SnapshotMeter:
 
     async def measure(self) -> float:
         """Measure the owners whose data has changed. Return the CPU time that this took."""
+        stacks = {*self._used()}
+        if not self._unmeasured and stacks == self._measured_stacks:
+            return 0.0
+        self._unmeasured.clear()
+        began_s = time.thread_time()
         current = defaultdict[str, _Data](_Data)
-        cpu_s = 0.0
-        for snapshot in self._snapshots():
+        for snapshot in reversed(self._store.all()):
             current[snapshot.owner].snapshots.append(snapshot)
-        for owner, stack in self._used():
+        for owner, stack in stacks:
             current[owner].stacks.add(stack)
+        cpu_s = time.thread_time() - began_s
         for owner in self._by_owner.keys() - current.keys():
-            del self._by_owner[owner]
+            self._record_changes(self._by_owner.pop(owner), _Measurement())
             self._store.content.on_change()
+        is_complete = True
         for owner, data in current.items():
             if data != (old := self._by_owner[owner]).data:
                 try:
@@ -121,16 +149,22 @@ class SnapshotMeter:
                     new, took_s = await run_in_thread(work)
                 except (OSError, WorkerLostError) as error:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
+                    is_complete = False
                     continue
                 new.data = data
                 self._by_owner[owner] = new
+                self._record_changes(old, new)
                 cpu_s += took_s
                 if new.sizes != old.sizes:
                     self._store.content.on_change()
+        self._measured_stacks = stacks if is_complete else None
         return cpu_s
 
-    def _snapshots(self) -> list[Snapshot]:
-        return self._store.all()[::-1]
+    def _record_changes(self, old: _Measurement, new: _Measurement) -> None:
+        changed = dict(old.sizes.items() ^ new.sizes.items())
+        self._changes |= {reference: new.sizes.get(reference) for reference in changed}
+        # A snapshot that has arrived during the measurement needs its estimate again.
+        self._unestimated |= self._unmeasured
 
 
 @job()

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -27,9 +27,10 @@ from prism_agent.data.snapshots.snapshot import (
     layers_digest,
     plain_name,
 )
+from prism_agent.data.snapshots.table import SnapshotTable, age
 from prism_contract.errors import AlreadyExistsError
 from prism_contract.image_names import split_owner
-from prism_contract.limits import MIB
+from prism_contract.limits import MIB, NODE_IMAGES_MAX
 
 logger = logging.getLogger(__name__)
 
@@ -59,13 +60,13 @@ class SnapshotStore(Kind):
         self.sizes: Callable[[], Mapping[str, int]] = dict
         #: Returns the owner and the layers of each sandbox. A `SnapshotMeter` sets this too.
         self.stacks: Callable[[], Iterable[tuple[str, Sequence[str]]]] = tuple
-        #: By name. A new snapshot enters when its record is written.
-        self._snapshots: dict[str, Snapshot] = {}
+        #: A new snapshot enters when its record is written. Only this class changes the table.
+        self.table = SnapshotTable()
         self._names_in_progress: set[str] = set()
 
     def find(self, name: str) -> Snapshot | None:
         """Return a snapshot; None if it is not on this node."""
-        return self._snapshots.get(name)
+        return self.table.by_name.get(name)
 
     def is_intact(self, snapshot: Snapshot) -> bool:
         """Return whether a snapshot has arrived completely, and has lost no chunk since then."""
@@ -73,24 +74,28 @@ class SnapshotStore(Kind):
 
     def all(self) -> list[Snapshot]:
         """Return all snapshots, the latest first."""
-        return sorted(self._snapshots.copy().values(), key=lambda each: -each.create_time_s)
+        return self.table.latest_first.copy()
+
+    def with_layer(self, blob_id: str) -> list[Snapshot]:
+        """Return the snapshots that have a layer, the latest first."""
+        return sorted(self.table.by_layer.get(blob_id, {}).copy().values(), key=age)
 
     def references(self) -> list[str]:
-        """Return the references of the snapshots, the latest first."""
-        return [each.reference for each in self.all()]
+        """Return the references of as many snapshots as a node reports, the latest first."""
+        return [each.reference for each in self.table.latest_first[:NODE_IMAGES_MAX]]
 
     def images_in_use(self) -> set[str]:
         """Return the digests of the images that the snapshots need."""
-        return {each.image_digest for each in self._snapshots.copy().values()} - {""}
+        return {digest for _, digest in [*self.table.owned_images]} - {""}
 
     def image_uses(self) -> set[tuple[str, str]]:
         """Return the digest of the image of each snapshot, and the snapshot's reference."""
-        return {(each.image_digest, each.reference) for each in self._snapshots.copy().values()}
+        return {(each.image_digest, each.reference) for each in self.all()}
 
-    def paid_layers(self, owner: str) -> set[str]:
-        """Return the layers of a project's snapshots and sandboxes."""
-        stacks = *self.stacks(), *((it.owner, it.blobs) for it in self._snapshots.values())
-        return {it for payer, blobs in stacks if payer == owner for it in blobs}
+    def unpaid_layers(self, owner: str, blobs: Iterable[str]) -> set[str]:
+        """Return those of the layers that no snapshot and no sandbox of a project has."""
+        unpaid = {each for each in blobs if (owner, each) not in self.table.owned_layers}
+        return unpaid.difference(*(stack for payer, stack in self.stacks() if payer == owner))
 
     # ── add ──
 
@@ -183,10 +188,10 @@ class SnapshotStore(Kind):
         """Check the share for data that a diff, a commit or a refused save has stored earlier."""
         if not lease.owner or saved.added_to == source.layers:
             return
-        paid = self.paid_layers(lease.owner)
+        unpaid = self.unpaid_layers(lease.owner, (*saved.added_to, *dict(saved.layers)))
         accounts = self.content.accounts
-        size_bytes = sum(size for it, size in saved.layers if it not in paid)
-        if not paid.issuperset(saved.added_to) and accounts.charge(lease, size_bytes):
+        size_bytes = sum(size for it, size in saved.layers if it in unpaid)
+        if not unpaid.isdisjoint(saved.added_to) and accounts.charge(lease, size_bytes):
             accounts.check_share(lease.owner, lease.spaces)
 
     def _last_of_machine(self, sandbox_id: str) -> tuple[str, ...]:
@@ -201,7 +206,7 @@ class SnapshotStore(Kind):
             AlreadyExistsError: This node has a snapshot with this name.
             OSError: The record cannot be written.
         """
-        if snapshot.name in self._snapshots or snapshot.name in self._names_in_progress:
+        if self.find(snapshot.name) or snapshot.name in self._names_in_progress:
             raise AlreadyExistsError(f"this node has the snapshot {plain_name(snapshot.name)}")
         self._names_in_progress.add(snapshot.name)
         try:
@@ -215,7 +220,7 @@ class SnapshotStore(Kind):
             raise
         finally:
             self._names_in_progress.remove(snapshot.name)
-        self._snapshots[snapshot.name] = snapshot
+        self.table.put(snapshot)
 
     def _write(self, snapshot: Snapshot) -> None:
         record = Record(_KIND, snapshot.name, msgspec.json.encode(snapshot), snapshot.blobs)
@@ -252,7 +257,7 @@ class SnapshotStore(Kind):
             self._write(complete)
             await self._records.persist(_KIND, snapshot.name)
         if self.find(snapshot.name) is snapshot:
-            self._snapshots[snapshot.name] = complete
+            self.table.put(complete)
             self.content.on_change()
 
     # ── remove ──
@@ -260,11 +265,10 @@ class SnapshotStore(Kind):
     async def delete(self, snapshot: Snapshot) -> None:
         """Remove a snapshot, and the layers that only it needs. Raises an OSError."""
         self._records.delete(_KIND, snapshot.name)
-        self._snapshots.pop(snapshot.name, None)
-        if snapshot.kind != SNAPSHOT_KIND_FORK:  # the next fork will want its layers
-            others = (each.blobs for each in self._snapshots.values())
-            if snapshot.blobs not in others:
-                self.layers.give_up(snapshot.blobs)
+        self.table.remove(snapshot.name)
+        is_fork = snapshot.kind == SNAPSHOT_KIND_FORK  # the next fork will want its layers
+        if not is_fork and snapshot.blobs not in self.table.stacks:
+            self.layers.give_up(snapshot.blobs)
         try:
             await self.content.collector.collect(snapshot.blobs)
         finally:
@@ -276,7 +280,7 @@ class SnapshotStore(Kind):
         """Load the snapshots. A record that cannot be read keeps its layers."""
         for each in self._records.load(_KIND):
             try:
-                self._snapshots[each.name] = msgspec.json.decode(each.body, type=Snapshot)
+                self.table.put(msgspec.json.decode(each.body, type=Snapshot))
             except msgspec.MsgspecError as error:
                 logger.warning("cannot read a snapshot", extra={"at": each.name, "why": str(error)})
 
@@ -304,14 +308,14 @@ class SnapshotStore(Kind):
 
     def to_complete(self) -> dict[str, Callable[[], Awaitable[None]]]:
         """Return the partial snapshots whose layers sandboxes use."""
-        incomplete = [each for each in self._snapshots.values() if each.is_partial and each.layers]
+        incomplete = [each for each in self.table.partial.values() if each.layers]
         used = {*self.users().values()} if incomplete else ()
         fetch = partial(self.fetch_missing_chunks, can_wait=True)
         return {it.reference: partial(fetch, it) for it in incomplete if it.blobs in used}
 
-    def complete_blobs(self) -> Iterable[str]:
+    def complete_blobs(self) -> Collection[str]:
         """Return the layers of the snapshots that are not partial."""
-        return (it for each in self._snapshots.values() if not each.is_partial for it in each.blobs)
+        return self.table.complete_layers
 
 
 def _with_machine_fields(

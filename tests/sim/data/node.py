@@ -29,7 +29,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.logs.replica import UNSYNCED
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.inventory import build_inventory
+from prism_agent.data.replicas.inventory import Inventory as NodeInventory
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
@@ -175,6 +175,7 @@ class Agent(Process):
         content.collector.is_enabled = True
         self.store = ImageStore(content, ImageSettings(), self._images_in_use)
         self.snapshots = SnapshotStore(layers := SnapshotLayers(content, root, root))
+        self._inventory = NodeInventory(self.store, self.snapshots)
         own = NodeImages(Image("host", "", ()), self.store)
         others = ClusterImages(own, self.store, node.id, lambda: self.leader, node.bucket)
         fetcher = SnapshotFetcher(self.snapshots, others.locate, others.through_leader)
@@ -247,7 +248,7 @@ class Agent(Process):
     # ── the session ──
 
     def images(self) -> tuple[tuple[str, ...], Inventory]:
-        listed, _ = build_inventory(self.store, self.snapshots, ())
+        listed = self._inventory.build().objects
         names = tuple(sorted(names_to_report(self.store, self.snapshots.references)))
         return names, Inventory(tuple(ReportedObject(*each) for each in sorted(listed.items())))
 

@@ -20,7 +20,7 @@ from prism_agent.data.content import loader
 from prism_agent.data.images import data_sets, offers, retention
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.replicas.inventory import build_inventory
+from prism_agent.data.replicas.inventory import Inventory
 from prism_contract.errors import NoLeaderError
 from prism_contract.limits import MIB
 from tests import needs
@@ -128,7 +128,7 @@ async def test_data_set_that_is_twice_as_large_as_the_space_can_be_read_again_an
         assert stored_bytes(tmp_path / "own") < LIMIT_BYTES + 4 * MIB
         with refused("IMAGE_DISK_FULL", "raise --store-disk"):
             await node.store.complete(image)
-        assert build_inventory(node.store, open_store(tmp_path / "n"), ())[0] == {LARGE: True}
+        assert Inventory(node.store, open_store(tmp_path / "n")).build().objects == {LARGE: True}
     async with using_large(tmp_path, leader) as (node, image):  # the next agent process
         await until(lambda: node.store.chunks.used_bytes > LIMIT_BYTES / 2)
         await check_files(image, "defghijk")
@@ -147,7 +147,7 @@ async def test_replica_keeps_all_its_chunks_also_those_that_it_shares(
             )
         assert list(results) == [None, None]
         await check_files(image, NAMES[LARGE])
-        reported, _ = build_inventory(node.store, open_store(tmp_path / "n"), ())
+        reported = Inventory(node.store, open_store(tmp_path / "n")).build().objects
         assert reported == {LARGE: True, SMALL: False}
         assert node.store.chunks.open(blobs(replica)[0]).missing() == []
         # A replica as small as this one could also stay because each blob keeps its latest chunks.

@@ -18,7 +18,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.replicas.inventory import build_inventory
+from prism_agent.data.replicas.inventory import Inventory
 from prism_contract.errors import CopyInProgressError, PrismError
 from prism_contract.limits import MIB
 from tests.rigs.image_builder import file, layer
@@ -61,12 +61,13 @@ async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another
     await store.save_as(store.list()[0].image, reference)
     async with run_node(tmp_path, other) as node:
         record = node.store.record(image := await node.fetch())
-        assert not build_inventory(node.store, snapshots, ())[0]
+        inventory = Inventory(node.store, snapshots)
+        assert not inventory.build().objects
         other.refusals = (CopyInProgressError("wait"),)
         await node.cluster.pull(reference, lambda _: None)
         assert record.names == {LOCAL: False, reference: True}
         for is_partial in (True, False):
-            assert build_inventory(node.store, snapshots, ()) == ({reference: is_partial}, 0)
+            assert inventory.build()[:2] == ({reference: is_partial}, 0)
             await node.store.complete(image)
         await node.store.remove(image.digest)  # only the collector removes an object
         assert record.names == {reference: True}
