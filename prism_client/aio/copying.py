@@ -427,12 +427,14 @@ class Copier:
             nonlocal size, previous
             # Directories that the archive leaves out are created too.
             names = entry.path.rstrip(b"/").split(b"/")
-            known = os.path.commonprefix([previous, names[:-1]])  # noqa: RUF071 - lists of names
-            size += (len(names) - 1 - len(known)) * ENTRY_BYTES_MIN
+            if (parents := names[:-1]) != previous[: len(parents)]:
+                known = os.path.commonprefix([previous, parents])  # noqa: RUF071 - lists of names
+                size += (len(parents) - len(known)) * ENTRY_BYTES_MIN
             previous = names
             # Holes count: some file systems fill them, and callers read the files afterwards.
             size += max(entry.size, ENTRY_BYTES_MIN)
-            size += sum(len(name) + len(value) for name, value in entry.attributes.items())
+            for name, value in entry.attributes.items():
+                size += len(name) + len(value)
             check_size(source, size, limit)
 
         def begin(entry: Entry) -> None:

@@ -78,13 +78,13 @@ def read_attributes(
     """
     attributes: dict[bytes, bytes] = {}
     try:
-        names = [name for name in map(os.fsencode, system.listxattr(file)) if is_kept(name)]
+        names = system.listxattr(file)
     except OSError as error:
         if error.errno == errno.ENOTSUP:
             return attributes
         raise
     size = 0
-    for name in names:
+    for name in filter(is_kept, map(os.fsencode, names)):
         checkpoint()
         try:
             value = system.getxattr(file, name)

@@ -5,7 +5,9 @@ use the sparse format 1.0 of GNU tar.
 """
 
 import enum
+import functools
 import struct
+import zlib
 from array import array
 from dataclasses import dataclass, field
 from typing import Final
@@ -22,7 +24,11 @@ END: Final = bytes(2 * BLOCK)
 #: with version, user, group, device numbers and prefix.
 HEADER: Final = struct.Struct("100s8s8s8s12s12s8sc100s8s32s32s16s155s12x")
 _MAGIC: Final = b"ustar\x0000"
-_CHECKSUM: Final = slice(148, 156)
+#: The same fields before and after the checksum, with all numbers as one field.
+_BEFORE_CHECKSUM: Final = struct.Struct("100s48s")
+_AFTER_CHECKSUM: Final = struct.Struct("c100s8s247x")
+#: In the checksum, the checksum field itself counts as eight spaces.
+EMPTY_CHECKSUM: Final = 8 * ord(" ")
 #: Bytes of a path or a link target in a ustar header. A longer one needs a pax record.
 _NAME_MAX: Final = 100
 #: The largest number in the octal fields for user and group ids.
@@ -89,69 +95,51 @@ def padding(size: int) -> bytes:
 
 def encode(entry: Entry) -> bytes:
     """Return the headers of an entry. The file's data and `padding` must follow."""
-    records: dict[str, bytes] = {}
+    records: dict[bytes, bytes] = {}
     sparse_map = b""
     if entry.extents is not None:
         numbers = b"".join(b"%d\n" % number for number in entry.extents)
         sparse_map = b"%d\n" % (len(entry.extents) // 2) + numbers
         sparse_map += padding(len(sparse_map))
         records = {
-            "GNU.sparse.major": b"1",
-            "GNU.sparse.minor": b"0",
-            "GNU.sparse.name": entry.path,
-            "GNU.sparse.realsize": b"%d" % entry.size,
+            b"GNU.sparse.major": b"1",
+            b"GNU.sparse.minor": b"0",
+            b"GNU.sparse.name": entry.path,
+            b"GNU.sparse.realsize": b"%d" % entry.size,
         }
+    kind = entry.kind._value_  # `value` is a slow property
     stored = len(sparse_map) + entry.data_bytes if entry.kind is Kind.FILE else 0
     path = entry.path + b"/" if entry.kind is Kind.DIRECTORY else entry.path
     if len(path) > _NAME_MAX:
-        records["path"] = path
+        records[b"path"] = path
     if len(entry.target) > _NAME_MAX:
-        records["linkpath"] = entry.target
+        records[b"linkpath"] = entry.target
     if not 0 <= stored <= _SIZE_MAX:
-        records["size"] = b"%d" % stored
+        records[b"size"] = b"%d" % stored
     if not 0 <= entry.uid <= _ID_MAX:
-        records["uid"] = b"%d" % entry.uid
+        records[b"uid"] = b"%d" % entry.uid
     if not 0 <= entry.gid <= _ID_MAX:
-        records["gid"] = b"%d" % entry.gid
+        records[b"gid"] = b"%d" % entry.gid
+    if records and not all(map(_is_utf8, records.values())):
+        records = {b"hdrcharset": b"BINARY", **records}
     seconds, nanoseconds = divmod(abs(entry.modified_ns), 10**9)
     if nanoseconds or entry.modified_ns < 0 or seconds > _SIZE_MAX:
         sign = b"-" if entry.modified_ns < 0 else b""
-        records["mtime"] = b"%s%d.%09d" % (sign, seconds, nanoseconds)
-    header = _ustar(
-        path=path,
-        kind=entry.kind.value,
-        mode=entry.mode,
-        uid=entry.uid,
-        gid=entry.gid,
-        size=stored,
-        seconds=seconds,
-        target=entry.target,
-    )
-    if records or entry.attributes:
-        return _pax(records, entry.attributes) + header + sparse_map
-    return header + sparse_map
-
-
-def _pax(records: dict[str, bytes], attributes: dict[bytes, bytes]) -> bytes:
-    """Return a header with records and extended attributes, which apply to the next entry."""
-    if any(not value.isascii() and not _is_utf8(value) for value in records.values()):
-        records = {"hdrcharset": b"BINARY", **records}
-    data = b"".join(_record(key.encode(), value) for key, value in records.items())
-    for name, value in attributes.items():
+        records[b"mtime"] = b"%s%d.%09d" % (sign, seconds, nanoseconds)
+    for name, value in entry.attributes.items():
         # A key ends at the first "=".
-        key = ATTRIBUTE + name.replace(b"%", b"%25").replace(b"=", b"%3D")
-        data += _record(key, value)
-    header = _ustar(
-        path=b"PaxHeader",
-        kind=b"x",
-        mode=0o644,
-        uid=0,
-        gid=0,
-        size=len(data),
-        seconds=0,
-        target=b"",
-    )
-    return header + data + padding(len(data))
+        records[ATTRIBUTE + name.replace(b"%", b"%25").replace(b"=", b"%3D")] = value
+    header = _ustar(path, kind, entry.mode, entry.uid, entry.gid, stored, seconds, entry.target)
+    if not records:
+        return header + sparse_map
+    data = b"".join(map(_record, records, records.values()))
+    return b"".join((_pax_header(len(data)), data, padding(len(data)), header, sparse_map))
+
+
+@functools.lru_cache(maxsize=256)
+def _pax_header(size: int) -> bytes:
+    """Return the header of the records that apply to the next entry."""
+    return _ustar(b"PaxHeader", b"x", mode=0o644, uid=0, gid=0, size=size, seconds=0, target=b"")
 
 
 def _record(key: bytes, value: bytes) -> bytes:
@@ -174,20 +162,23 @@ def _ustar(
     path: bytes, kind: bytes, mode: int, uid: int, gid: int, size: int, seconds: int, target: bytes
 ) -> bytes:
     """Return a header block. Values that do not fit are truncated; pax records have them too."""
-    header = HEADER.pack(
-        path[:_NAME_MAX],
-        b"%07o\0" % mode,
-        b"%07o\0" % (uid if 0 <= uid <= _ID_MAX else 0),
-        b"%07o\0" % (gid if 0 <= gid <= _ID_MAX else 0),
-        b"%011o\0" % (size if size <= _SIZE_MAX else 0),
-        b"%011o\0" % min(seconds, _SIZE_MAX),
-        b"        ",
-        kind,
-        target[:_NAME_MAX],
-        _MAGIC,
-        b"",
-        b"",
-        b"",
-        b"",
+    numbers = b"%07o\0%07o\0%07o\0%011o\0%011o\0" % (
+        mode,
+        uid if 0 <= uid <= _ID_MAX else 0,
+        gid if 0 <= gid <= _ID_MAX else 0,
+        size if size <= _SIZE_MAX else 0,
+        seconds if seconds <= _SIZE_MAX else _SIZE_MAX,
     )
-    return b"%s%06o\0 %s" % (header[: _CHECKSUM.start], sum(header), header[_CHECKSUM.stop :])
+    before = _BEFORE_CHECKSUM.pack(path, numbers)
+    after = _AFTER_CHECKSUM.pack(kind, target, _MAGIC)
+    # `after` has at most 109 bytes that are not zero.
+    checksum = byte_sum(before) + EMPTY_CHECKSUM + byte_sum(after)
+    return b"%s%06o\0 %s" % (before, checksum, after)
+
+
+def byte_sum(data: bytes) -> int:
+    """Return the sum of bytes, of which at most 256 are not zero (RFC 1950, section 8.2).
+
+    This is ten times as fast as `sum`.
+    """
+    return zlib.adler32(data, 0) & 0xFFFF

@@ -4,8 +4,8 @@ Reads the pax and GNU formats, with the sparse files of both. No size is negativ
 consumes input, and the time is linear in the size of the archive.
 """
 
+import functools
 import re
-import zlib
 from array import array
 from collections.abc import Generator, Iterator
 from typing import Final, Protocol, TypeAlias
@@ -14,7 +14,15 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB, MIB
 from prism_contract.numerals import parse_integer
 from prism_formats.archive.attributes import is_copied
-from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
+from prism_formats.archive.entry import (
+    ATTRIBUTE,
+    BLOCK,
+    EMPTY_CHECKSUM,
+    HEADER,
+    Entry,
+    Kind,
+    byte_sum,
+)
 from prism_formats.checkpoints import checkpoint
 
 #: Maximum size of all extended headers of an entry, which hold its long names. They are kept in
@@ -32,6 +40,8 @@ EXTENTS_MAX: Final = 65_536
 _FILE_SIZE_MAX: Final = 2**63 - 1
 #: Times are clamped to this distance from 1970, so that they fit into a signed 64-bit number.
 _TIME_MAX_NS: Final = 2**63 - 1
+#: Each decimal number with so many digits is below `_FILE_SIZE_MAX`.
+_SAFE_DIGITS_MAX: Final = 18
 
 _MAGIC: Final = b"ustar\0"
 _ZEROS: Final = bytes(BLOCK)
@@ -118,6 +128,15 @@ class ArchiveReader:
         self._steps.close()
         self._data = memoryview(b"")
 
+    def _take_at_hand(self, size: int) -> bytes:
+        """Return the next bytes if they have all arrived, and otherwise none. `_take` is slower."""
+        checkpoint()
+        data = self._data
+        if len(data) < size:
+            return b""
+        self._data = data[size:]
+        return data[:size].tobytes()
+
     # Each method below is a generator that yields when it has consumed all data, and needs more.
 
     def _take(self, size: int) -> Generator[None, None, bytes]:
@@ -137,7 +156,8 @@ class ArchiveReader:
         self._header_bytes -= size
         if self._header_bytes < 0:
             raise ArchiveError(f"an entry has more than {HEADER_BYTES_MAX} bytes of headers")
-        return (yield from self._take(size + -size % BLOCK))[:size]
+        padded = size + -size % BLOCK
+        return (self._take_at_hand(padded) or (yield from self._take(padded)))[:size]
 
     def _skip(self, size: int) -> _Steps:
         while size:
@@ -150,13 +170,16 @@ class ArchiveReader:
     def _read_archive(self) -> _Steps:
         defaults: dict[bytes, bytes] = {}
         records: dict[bytes, bytes] = {}
+        #: The last extended header. Most are equal, because their records only have a time.
+        extended: _Header | None = None
         while True:
-            block = yield from self._take(BLOCK)
+            block = self._take_at_hand(BLOCK) or (yield from self._take(BLOCK))
             if block == _ZEROS:
                 self.is_complete = True
                 return
-            header = _Header(block)
+            header = extended if extended and block == extended.block else _Header(block)
             if header.kind == b"x":
+                extended = header
                 records |= _parse_records((yield from self._take_header(header.size)))
             elif header.kind == b"g":
                 defaults |= _parse_records((yield from self._take_header(header.size)))
@@ -183,7 +206,7 @@ class ArchiveReader:
                 yield from self._read_gnu_extents(header, entry)
             elif b"GNU.sparse.major" in records:
                 stored -= yield from self._read_extents(records, entry)
-            elif records and any(key.startswith(_SPARSE) for key in records):
+            elif not records.keys() <= _RECORDS and any(it.startswith(_SPARSE) for it in records):
                 raise ArchiveError("it has sparse files in an old format; use tar --format=gnu")
             else:
                 entry.size = stored
@@ -251,8 +274,8 @@ class _Header:
         self._target: bytes = fields[8]
         self._magic: bytes = fields[9]
         self._prefix: bytes = fields[13]
-        # In the checksum, the checksum field itself counts as eight spaces.
-        if _octal(stored) != _sum(block[:256]) + _sum(block[256:]) - sum(stored) + 8 * ord(" "):
+        checksum = byte_sum(block[:256]) + byte_sum(block[256:]) - byte_sum(stored) + EMPTY_CHECKSUM
+        if stored != b"%06o\0 " % checksum and _octal(stored) != checksum:
             raise ArchiveError(
                 "this is not a tar archive, or it is damaged; a compressed archive must be "
                 "unpacked first, for example with zcat"
@@ -273,25 +296,16 @@ class _Header:
             raise ArchiveError("a name has a NUL character")
         if max(len(path), len(target)) > PATH_BYTES_MAX:
             raise ArchiveError(f"a path has more than {PATH_BYTES_MAX} bytes")
-        entry = Entry(
-            path=path,
-            kind=kind,
-            mode=_parse_number(self._mode) & 0o7777,
-            uid=_pax_number(records, b"uid", _parse_number(self._uid)),
-            gid=_pax_number(records, b"gid", _parse_number(self._gid)),
-            modified_ns=_time_ns(records, _parse_number(self._time, can_be_negative=True)),
-            target=target,
-            attributes=dict(_attributes(records)) if records else {},
-        )
+        mode = _parse_repeated(self._mode) & 0o7777
+        uid = _pax_number(records, b"uid", _parse_repeated(self._uid))
+        gid = _pax_number(records, b"gid", _parse_repeated(self._gid))
+        modified_ns = _time_ns(records, _parse_number(self._time, can_be_negative=True))
+        attributes = {} if records.keys() <= _RECORDS else dict(_attributes(records))
+        entry = Entry(path, kind, mode, uid, gid, modified_ns, 0, target, attributes)
         if kind is Kind.OTHER:
             entry.type_flag = self.kind
             entry.device = (_parse_number(self.block[329:337]), _parse_number(self.block[337:345]))
         return entry
-
-
-def _sum(data: bytes) -> int:
-    """Return the sum of up to 256 bytes, ten times as fast as `sum` (RFC 1950, section 8.2)."""
-    return zlib.adler32(data, 0) & 0xFFFF
 
 
 def _attributes(records: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
@@ -324,6 +338,10 @@ def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:
     return number
 
 
+#: For modes and owners, of which an archive has few.
+_parse_repeated: Final = functools.lru_cache(maxsize=64)(_parse_number)
+
+
 def _octal(text: bytes) -> int | None:
     """Return an octal number; None if it is invalid. An empty field is 0."""
     try:
@@ -334,6 +352,8 @@ def _octal(text: bytes) -> int | None:
 
 
 def _to_number(text: bytes) -> int:
+    if len(text) <= _SAFE_DIGITS_MAX and text.isdigit():
+        return int(text)  # type: ignore[misc]  # only digits, and in a hot path
     try:
         number = parse_integer(text)
     except ValueError:
@@ -355,9 +375,10 @@ def _time_ns(records: dict[bytes, bytes], default_s: int) -> int:
     match = _TIME.fullmatch(text)
     if match is None:
         raise ArchiveError("a header has an invalid time")
-    sign, seconds, fraction = match.groups()
-    time_ns = parse_integer(seconds) * 10**9 + parse_integer((fraction or b"")[:9].ljust(9, b"0"))
-    return min(time_ns, _TIME_MAX_NS) * (-1 if sign else 1)
+    sign, seconds, fraction = match.groups(b"")
+    digits = seconds + fraction[:9].ljust(9, b"0")
+    time_ns = min(int(digits), _TIME_MAX_NS)  # type: ignore[misc]  # only digits, in a hot path
+    return -time_ns if sign else time_ns
 
 
 def _parse_records(data: bytes) -> dict[bytes, bytes]:

@@ -5,6 +5,7 @@ machine, the thread's system calls are executed in the guest (docs/adr/0160).
 """
 
 import contextlib
+import operator
 import os
 import threading
 from collections.abc import Iterator
@@ -17,7 +18,10 @@ class _System(threading.local):
     calls: Any = os
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.calls, name)
+        function = getattr(self.calls, name)
+        # Reaching this method takes longer than many system calls. The property is also per thread.
+        setattr(_System, name, property(operator.attrgetter(f"calls.{name}")))
+        return function
 
 
 _system = _System()

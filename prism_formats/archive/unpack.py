@@ -29,6 +29,9 @@ from prism_formats.checkpoints import StoppedError, checkpoint
 _OWNER_BITS: Final = 0o700
 #: Setuid and setgid. A file keeps them only if it also keeps its owner.
 _SET_ID_BITS: Final = 0o6000
+_NEW_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+#: A file with one of these modes has no secret, so it can have its mode while it is written.
+_PUBLIC_MODES: Final = (0o644, 0o755)
 #: Maximum total size of the extended attributes of the current directory and its ancestors. They
 #: are kept in memory until their directory is complete.
 _ATTRIBUTES_BYTES_MAX: Final = 16 * MIB
@@ -132,6 +135,8 @@ class Unpacker(ArchiveWriter):
 
     def _go_to(self, names: list[bytes]) -> None:
         """Go to a directory, and create it and its parents if they are missing."""
+        if names == self._walk.names:
+            return
         for _ in range(self._walk.depth - self._walk.common_depth(names)):
             checkpoint()
             self._leave()
@@ -225,18 +230,19 @@ class Unpacker(ArchiveWriter):
             self._create_directory(entry, names)
             return
         self._go_to(names[:-1])
-        directory = self._walk.descriptor
-        name = names[-1]
+        # Before any data is written. A file in a new directory is checked only if it turns up.
+        if entry.kind is not Kind.FILE or not self._directories[-1].is_new:
+            self._check_mount_point(names[-1])
         if entry.kind is Kind.FILE:
-            self._file = _NewFile(
-                directory,
-                name,
-                self._temporary,
-                entry,
-                self._owners,
-                lambda message: self._warn(names, message),
-            )
-            return
+            self._file = _NewFile(self, names, entry)
+        else:
+            self._create_link(entry, names[-1])
+
+    def _check_mount_point(self, name: bytes) -> None:
+        """Raise an OSError if a name in the current directory is a mount point that must stay."""
+
+    def _create_link(self, entry: Entry, name: bytes) -> None:
+        directory = self._walk.descriptor
         if entry.kind is Kind.SYMLINK:
 
             def make(new: bytes) -> None:
@@ -326,35 +332,18 @@ class Unpacker(ArchiveWriter):
 
 
 class _NewFile(NewFile):
-    """A file that is being written.
+    """A file that an unpacker writes in its current directory. `names` is the file's path."""
 
-    Args:
-        directory: Descriptor of its directory.
-        name: The file's name.
-        temporary: Its name until it is complete.
-        entry: The file's attributes.
-        owners: Determines the owner of the file.
-        warn: Called with a message if an extended attribute is left out.
-    """
-
-    def __init__(
-        self,
-        directory: int,
-        name: bytes,
-        temporary: bytes,
-        entry: Entry,
-        owners: Owners,
-        warn: Callable[[str], None],
-    ) -> None:
+    def __init__(self, unpacker: Unpacker, names: list[bytes], entry: Entry) -> None:
         super().__init__(entry)
-        self._owners = owners
-        self._warn = warn
-        self._name = name
-        self._directory = directory
-        self._temporary = temporary
+        self._unpacker = unpacker
+        self._names = names
+        self._directory = unpacker._walk.descriptor
+        self._temporary = unpacker._temporary
         self._entry = entry
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        self._descriptor = system.open(temporary, flags, 0o600, dir_fd=directory)
+        self._is_public = entry.mode in _PUBLIC_MODES and not entry.attributes
+        mode = entry.mode if self._is_public else 0o600
+        self._descriptor = system.open(self._temporary, _NEW_FLAGS, mode, dir_fd=self._directory)
 
     def _write_at(self, data: memoryview, offset: int) -> int:
         return system.pwrite(self._descriptor, data, offset)
@@ -362,21 +351,24 @@ class _NewFile(NewFile):
     def finish(self) -> None:
         """Set the attributes, and rename the file to its final name, replacing a file or link."""
         entry = self._entry
-        owners = self._owners
+        owners = self._unpacker._owners
         descriptor = self._descriptor
+        name = self._names[-1]
         if entry.extents is not None:
             system.truncate(descriptor, entry.size)
-        if (owner := owners.owner_of(entry)) is not None:
+        # Most files have their owner and mode already, and asking costs less than setting them.
+        status = system.fstat(descriptor) if self._is_public else None
+        owner = owners.owner_of(entry)
+        if owner is not None and (status is None or owner != (status.st_uid, status.st_gid)):
             system.chown(descriptor, *owner)
         # Before the mode, because only root can set `user.*` attributes on a read-only file.
-        if problem := owners.write_attributes(descriptor, entry.attributes):
-            self._warn(problem)
-        system.chmod(descriptor, entry.mode if owners.are_kept else entry.mode & ~_SET_ID_BITS)
+        if entry.attributes and (problem := owners.write_attributes(descriptor, entry.attributes)):
+            self._unpacker._warn(self._names, problem)
+        if status is None or stat.S_IMODE(status.st_mode) != entry.mode:
+            system.chmod(descriptor, entry.mode if owners.are_kept else entry.mode & ~_SET_ID_BITS)
         system.utime(descriptor, ns=(entry.modified_ns, entry.modified_ns))
-        check_replaceable(self._name, self._directory)
-        system.rename(
-            self._temporary, self._name, src_dir_fd=self._directory, dst_dir_fd=self._directory
-        )
+        check_replaceable(name, self._directory, lambda: self._unpacker._check_mount_point(name))
+        system.rename(self._temporary, name, src_dir_fd=self._directory, dst_dir_fd=self._directory)
         system.close(descriptor)
         self._descriptor = -1
 

@@ -1,6 +1,5 @@
 """Base classes of the unpackers of all platforms."""
 
-import contextlib
 import errno
 import stat
 from abc import ABC, abstractmethod
@@ -217,7 +216,9 @@ class ArchiveWriter(ABC):
         Args:
             path: A path in the archive. An absolute path counts as relative, as in tar.
         """
-        names = [name for name in path.split(b"/") if name not in (b"", b".")]
+        names = path.split(b"/")
+        if b"" in names or b"." in names:
+            names = [name for name in names if name not in (b"", b".")]
         if b".." in names:
             raise EntryError("skipped: its path in the archive has ..")
         if not self._name:
@@ -231,11 +232,17 @@ class ArchiveWriter(ABC):
         return [self._name, *names[1:]]
 
 
-def check_replaceable(name: bytes | str, directory: int | None = None) -> None:
-    """Refuse to replace a directory, a device or a pipe."""
-    with contextlib.suppress(FileNotFoundError):
+def check_replaceable(
+    name: bytes | str, directory: int | None = None, on_found: Callable[[], None] | None = None
+) -> None:
+    """Refuse to replace a directory, a device or a pipe. First call `on_found` if a file exists."""
+    try:
         mode = system.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
-        if stat.S_ISDIR(mode):
-            raise EntryError("a directory has this name already")
-        if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
-            raise EntryError("a pipe, a socket or a device has this name already")
+    except FileNotFoundError:
+        return
+    if on_found is not None:
+        on_found()
+    if stat.S_ISDIR(mode):
+        raise EntryError("a directory has this name already")
+    if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
+        raise EntryError("a pipe, a socket or a device has this name already")

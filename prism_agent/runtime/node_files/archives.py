@@ -75,11 +75,8 @@ def next_part(tree: SandboxFiles, parts: Generator[Part, None, None], path: byte
 class SandboxUnpacker(Unpacker):
     """Unpacks an archive into a sandbox. It replaces no file that is a mount point."""
 
-    def _create(self, entry: Entry, names: list[bytes]) -> None:
-        if entry.kind is not Kind.DIRECTORY:
-            self._go_to(names[:-1])
-            refuse_mount_point(self._walk.descriptor, os.fsdecode(names[-1]))
-        super()._create(entry, names)
+    def _check_mount_point(self, name: bytes) -> None:
+        refuse_mount_point(self._walk.descriptor, os.fsdecode(name))
 
 
 class Editor(SandboxUnpacker):
