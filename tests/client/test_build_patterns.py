@@ -1,14 +1,16 @@
 """Patterns of .dockerignore, `--exclude` and COPY: as Docker's, and without exponential time."""
 
+import random
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from prism_client import ClientError
 from prism_client.aio.building import context as context_module
 from prism_client.aio.building.context import Context
-from prism_client.aio.building.patterns import Patterns, match_names
+from prism_client.aio.building.patterns import Pattern, Patterns, match_names
 
 
 @pytest.mark.parametrize(
@@ -90,3 +92,25 @@ def test_matches_have_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         (tmp_path / str(number)).touch()
     with pytest.raises(ClientError, match="more than"):
         Context(tmp_path, tmp_path / "Dockerfile").find("*")
+
+
+def test_patterns_that_cannot_match_change_no_result() -> None:
+    choice = random.Random(1)
+    tokens = ["a", "b", "ab", "/", "*", "**", "**/", "?", "[ab]"]
+    paths = ["a", "b", "ab", "a/b", "b/a/ab", "ab/ab/b", "a/a/a/ba"]
+    for _ in range(300):
+        lines = [
+            choice.choice(("", "!")) + "".join(choice.choices(tokens, k=choice.randint(1, 4)))
+            for _ in range(4)
+        ]
+        few = Patterns(lines)
+        many = Patterns([*lines, *["other"] * 20])
+        assert [*map(many.match, paths)] == [*map(few.match, paths)], lines
+
+
+def test_a_path_tries_few_of_many_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
+    patterns = Patterns(f"**/n{number}/*.o" for number in range(1000, 2000))
+    assert patterns.match("source/n1234/a.o")
+    monkeypatch.setattr(Pattern, "depths", depths := Mock(return_value=0))
+    patterns.match("source/n1234/a.o")
+    assert 0 < depths.call_count < 10

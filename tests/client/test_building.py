@@ -8,6 +8,7 @@ import tarfile
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -495,12 +496,15 @@ async def test_a_full_cache_is_emptied_even_with_too_many_files_to_list(
 def test_an_ignored_directory_need_not_be_readable(
     root: Path, monkeypatch: pytest.MonkeyPatch, exception: str
 ) -> None:
-    def list_directory(path: Path) -> list[Path]:
+    def list_directory(path: Path) -> object:
         if path.name == "out":
             raise PermissionError(path)
-        return [path / name for name in os.listdir(path)]
+        return os.scandir(path)
 
-    monkeypatch.setattr(Path, "iterdir", list_directory)
+    monkeypatch.setattr(
+        "prism_client.aio.building.context.os",
+        SimpleNamespace(**vars(os) | {"scandir": list_directory}),
+    )
     (root / ".dockerignore").write_text(f"out\n{exception}")
     context = Context(root, root / "Dockerfile")
     assert "out" not in [each.name for each in context.walk(Source("", root))]

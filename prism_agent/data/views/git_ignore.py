@@ -5,15 +5,15 @@ import posixpath
 import re
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
 from typing import Final, NamedTuple
 
 from prism_agent.data.views.view import PATH_BYTES_MAX, View
 from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import MIB
+from prism_formats.rule_index import RuleIndex
 
 #: A longer line is an error, because each one becomes a regular expression.
 _PATTERN_BYTES_MAX: Final = 1024
@@ -23,10 +23,6 @@ _RULES_BYTES_MAX: Final = MIB
 _INDEX_BYTES_MAX: Final = 128 * MIB
 #: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
 _CPU_S: Final = 30.0
-#: The longest key of a rule. Each length costs one lookup for each byte of a path.
-_KEY_BYTES_MAX: Final = 8
-#: Up to this number of rules, trying all of them is faster than these lookups.
-_UNINDEXED_RULES_MAX: Final = 16
 _CLASSES: Final = {
     b"alnum": b"0-9A-Za-z", b"alpha": b"A-Za-z", b"blank": b" \t", b"cntrl": b"\0-\37\177",
     b"digit": b"0-9", b"graph": b"!-~", b"lower": b"a-z", b"print": b" -~", b"upper": b"A-Z",
@@ -55,48 +51,15 @@ class Rule:
         """Matches a relative path with a slash at the end. Most rules never need it."""
         return re.compile(_translate(self.glob))
 
-    def keys(self) -> Iterator[bytes]:
-        """Yield texts that each matching path contains, if it has a slash at both ends."""
+    def literals(self) -> list[bytes]:
+        """Return texts that each matching path contains, if it has a slash at both ends."""
         literals = [b""]
         for token in _TOKEN.finditer(b"/" + self.glob + b"/"):
             if token[0].startswith((b"*", b"?", b"[")):
                 literals.append(b"")
             else:
                 literals[-1] += token[0][-1:]
-        for literal in sorted(literals, key=len, reverse=True):
-            if literal.strip(b"/"):
-                yield from _substrings(literal, min(len(literal), _KEY_BYTES_MAX))
-
-
-class _RuleIndex:
-    """The rules of one directory. Each is stored under one of its keys, so a path tries few."""
-
-    def __init__(self) -> None:
-        self._rules: list[Rule] = []
-        #: Indexes into `_rules`. A rule without keys has the empty key, which all paths contain.
-        self._by_key: dict[bytes, list[int]] = {}
-        self._key_lengths = set[int]()
-
-    def add(self, rule: Rule) -> None:
-        """Add a rule that overrides the earlier ones."""
-        key = min(rule.keys(), key=lambda it: len(self._by_key.get(it, ())), default=b"")
-        self._by_key.setdefault(key, []).append(len(self._rules))
-        self._key_lengths.add(len(key))
-        self._rules.append(rule)
-
-    def candidates(self, path: bytes) -> Iterable[Rule]:
-        """Return the rules that may match a path with a slash at both ends, the last rule first."""
-        if len(self._rules) <= _UNINDEXED_RULES_MAX:
-            return reversed(self._rules)
-        keys = set[bytes]()
-        for length in self._key_lengths:
-            keys |= self._by_key.keys() & _substrings(path, length)
-        found = sorted(chain.from_iterable(map(self._by_key.__getitem__, keys)), reverse=True)
-        return map(self._rules.__getitem__, found)
-
-
-def _substrings(text: bytes, length: int) -> list[bytes]:
-    return [text[start : start + length] for start in range(len(text) - length + 1)]
+        return [each for each in literals if each.strip(b"/")]
 
 
 class _Directory(NamedTuple):
@@ -105,7 +68,7 @@ class _Directory(NamedTuple):
     #: The path of its repository, and the result of `parse_index` for it.
     root: bytes = b""
     tracked: set[int] | None = None
-    rules: _RuleIndex | None = None
+    rules: RuleIndex[bytes, Rule] | None = None
     is_ignored: bool = False
 
 
@@ -159,7 +122,7 @@ class IgnoredFiles:
             if directory.rules is None or directory.root != parent.root:
                 continue
             self._on_part()
-            for rule in directory.rules.candidates(path[len(directory.path) - 1 :]):
+            for rule in reversed(directory.rules.candidates(path[len(directory.path) - 1 :])):
                 self._on_part()
                 applies = is_directory or not rule.is_for_directories
                 if applies and rule.pattern.fullmatch(path, len(directory.path)):
@@ -187,10 +150,10 @@ class IgnoredFiles:
         if tracked is None:
             return _Directory(path)
         own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
-        rules = _RuleIndex()
+        rules = RuleIndex[bytes, Rule]()
         for rule in (it for each in (text, own) for it in parse_rules(each)):
             self._on_part()
-            rules.add(rule)
+            rules.add(rule, rule.literals())
         return _Directory(path, root, tracked, rules if text or own else None)
 
     def _read(self, path: bytes, bytes_max: int = PATH_BYTES_MAX) -> bytes:

@@ -7,6 +7,7 @@ earlier instructions, the variables, and the files that are copied.
 import hashlib
 import json
 import os
+import stat
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -98,10 +99,10 @@ def _add_files(digest: Any, sources: Iterable[Source]) -> None:
             continue
         status = path.lstat()
         digest.update(json.dumps([source.name, status.st_mode]).encode())
-        if path.is_symlink():
+        if stat.S_ISLNK(status.st_mode):
             digest.update(os.fsencode(os.readlink(path)))
-        elif path.is_file():
+        elif stat.S_ISREG(status.st_mode):
             digest.update(str(status.st_size).encode())
-            with path.open("rb") as file:
+            with path.open("rb", buffering=0) as file:
                 while data := file.read(_READ_BYTES):
                     digest.update(data)

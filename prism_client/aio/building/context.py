@@ -132,10 +132,11 @@ class Context:
         is_inside = path != self._root and path.is_relative_to(self._root)
         return is_inside and self.is_ignored(path.relative_to(self._root).as_posix())
 
-    def _list(self, directory: Path) -> list[Path]:
+    def _list(self, directory: Path) -> list[os.DirEntry[str]]:
         """Return the entries of a directory. As in Docker, an ignored one may be unreadable."""
         try:
-            return sorted(directory.iterdir())
+            with os.scandir(directory) as entries:
+                return sorted(entries, key=lambda each: os.path.normcase(each.name))
         except PermissionError:
             if self._ignores(directory):
                 return []
@@ -156,29 +157,41 @@ class Context:
             return
         if source.name:
             yield source
-        if source.name.count("/") > _DEPTH_MAX:
-            raise ClientError(f"{shorten(source.name)}: more than {_DEPTH_MAX} nested directories")
+        _check_depth(source)
         if source.content.is_dir():
-            for path in self._list(source.content):
-                name = f"{source.name}/{path.name}".lstrip("/")
-                ignored = self._ignores(path) or (exclude is not None and exclude.match(name))
-                is_directory = path.is_dir() and not path.is_symlink()
-                # A file in an ignored directory can be included again.
-                has_exceptions = self._ignored.has_exceptions or (
-                    exclude and exclude.has_exceptions
-                )
-                if ignored and not (is_directory and has_exceptions):
-                    continue
-                inner = Source(name, path)
-                descendants = self.walk(inner, exclude)
-                if ignored:
-                    next(descendants, None)
-                    rest = list(descendants)
-                    if rest:
-                        yield inner
-                        yield from rest
-                else:
-                    yield from descendants
+            yield from self._walk_below(source.name, source.content, exclude)
+
+    def _walk_below(self, name: str, directory: Path, exclude: Patterns | None) -> Iterator[Source]:
+        # A file in an ignored directory can be included again.
+        has_exceptions = self._ignored.has_exceptions or (exclude and exclude.has_exceptions)
+        prefix = None
+        if self._ignored and directory.is_relative_to(self._root):
+            prefix = "".join(f"{each}/" for each in directory.relative_to(self._root).parts)
+        for entry in self._list(directory):
+            inner_name = f"{name}/{entry.name}".lstrip("/")
+            ignored = prefix is not None and self.is_ignored(prefix + entry.name)
+            ignored = ignored or (exclude is not None and exclude.match(inner_name))
+            is_directory = entry.is_dir(follow_symlinks=False)
+            if ignored and not (is_directory and has_exceptions):
+                continue
+            inner = Source(inner_name, path := directory / entry.name)
+            if not ignored:
+                yield inner
+            if not entry.is_symlink():
+                _check_depth(inner)
+            if not is_directory:
+                continue
+            below = self._walk_below(inner_name, path, exclude)
+            if not ignored:
+                yield from below
+            elif included := list(below):
+                yield inner
+                yield from included
+
+
+def _check_depth(source: Source) -> None:
+    if source.name.count("/") > _DEPTH_MAX:
+        raise ClientError(f"{shorten(source.name)}: more than {_DEPTH_MAX} nested directories")
 
 
 def split_source(pattern: str) -> tuple[str, list[str]]:

@@ -7,6 +7,7 @@ from typing import Final
 from prism_client.errors import ClientError
 from prism_contract.limits import PATH_LENGTH_MAX
 from prism_contract.names import shorten
+from prism_formats.rule_index import RuleIndex
 
 #: Maximum number of state transitions that a pattern caches. Ordinary patterns have a few hundred.
 #: With the cache, 12 patterns need 0.5 s for 20,000 paths instead of 4.6 s.
@@ -65,8 +66,14 @@ class Pattern:
         #: The positions at `*`, at `**` for whole directories, and at `**` for any text.
         self._names = self._directories = self._texts = 0
         self._end = 1
+        #: Texts that each matching path contains.
+        self.literals = [""]
         for token, argument in _tokens(text):
             self._add(token, argument)
+            if token:
+                self.literals.append("")
+            else:
+                self.literals[-1] += argument
         self._skipped = self._names | self._directories | self._texts
         self._reset_cache()
 
@@ -206,20 +213,20 @@ class Patterns:
 
     def __init__(self, patterns: Iterable[str]) -> None:
         #: Whether a pattern excludes files or includes them again, and the pattern.
-        self._patterns = [
-            (not text.startswith("!"), Pattern(_clean(text.removeprefix("!"))))
-            for text in map(str.strip, patterns)
-            if text
-        ]
+        self._patterns = RuleIndex[str, tuple[bool, Pattern]]()
+        for text in filter(None, map(str.strip, patterns)):
+            pattern = Pattern(_clean(text.removeprefix("!")))
+            self._patterns.add((not text.startswith("!"), pattern), pattern.literals)
         #: Whether a file in an excluded directory can be included again.
-        self.has_exceptions = any(not excludes for excludes, _ in self._patterns)
+        self.has_exceptions = any(not excludes for excludes, _ in self._patterns.rules)
 
     def __bool__(self) -> bool:
-        return bool(self._patterns)
+        return bool(self._patterns.rules)
 
     def match(self, path: str) -> bool:
         """Return whether a relative path is excluded."""
-        matches = [(excludes, each.depths(path)) for excludes, each in self._patterns]
+        candidates = self._patterns.candidates(path)
+        matches = [(excludes, each.depths(path)) for excludes, each in candidates]
         matches = [(excludes, depths) for excludes, depths in matches if depths]
         if not matches or matches[-1][0]:
             return bool(matches)

@@ -9,7 +9,7 @@ def run(data: bytes) -> None:
     parse_index(data)
     with contextlib.suppress(OSError):
         for rule in parse_rules(data):
-            keys = [*rule.keys()]
+            literals = rule.literals()
             for path in (b"a/" * 50 + b"a" * 200 + b"/", b"a/", b"a/b/", b"ab/"):
                 if rule.pattern.fullmatch(path):
-                    assert all(key in b"/" + path for key in keys)
+                    assert all(each in b"/" + path for each in literals)

@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,6 +15,7 @@ import pytest
 
 from prism_contract.errors import SandboxGoneError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_formats.archive.entry import Entry, Kind, encode
 from prism_formats.archive.members import check_archive
 from prism_formats.archive.pack import Packer
 from prism_formats.archive.reader import PATH_BYTES_MAX
@@ -218,3 +220,21 @@ def test_damaged_data_in_an_xz_archive_is_noticed(tmp_path: Path) -> None:
     check_archive(io.BytesIO(data + b"a long signature"), MIB)
     with pytest.raises(ValueError, match="Corrupt"):
         check_archive(io.BytesIO(data.replace(b"original", b"replaced")), MIB)
+
+
+@pytest.mark.parametrize("umask", [0o022, 0o077])
+@pytest.mark.parametrize("mode", [0o644, 0o755, 0o640, 0o666])
+def test_an_incomplete_file_allows_others_only_what_all_may_read(
+    tmp_path: Path, umask: int, mode: int
+) -> None:
+    def create(path: bytes, flags: int, mode: int, dir_fd: int) -> int:
+        return os.open(path, flags, mode & ~umask, dir_fd=dir_fd)
+
+    calls = Mock(wraps=os, open=create)
+    with opened(tmp_path) as root, redirected(calls), closing(Unpacker(root)) as unpacker:
+        unpacker.feed(encode(Entry(b"file", Kind.FILE, mode, size=2)) + b"a")
+        (incomplete,) = tmp_path.iterdir()
+        allowed = mode & 0o055 if mode & 0o004 else 0
+        assert not incomplete.stat().st_mode & 0o077 & ~allowed
+        unpacker.feed(b"b")
+    assert (tmp_path / "file").stat().st_mode & 0o7777 == mode

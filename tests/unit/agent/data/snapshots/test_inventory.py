@@ -97,7 +97,6 @@ async def test_a_snapshot_and_its_removal_read_no_other_snapshot(
     tmp_path: Path, disk: SourceDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_store(tmp_path / "snapshots")
-    store.content.collector.is_enabled = True
     leader = Leader(store)
     for number in range(1000):
         store.table.put(snapshot(f"other-{number}", number))

@@ -223,7 +223,11 @@ def _unpack(root: Path, path: Path, *entries: Entry, as_edits: bool) -> list[str
 
 @needs.root
 @pytest.mark.parametrize("as_edits", [False, True])
-def test_an_archive_does_not_replace_a_mounted_file(tmp_path: Path, as_edits: bool) -> None:
+@pytest.mark.parametrize("seems_new", [False, True])
+def test_an_archive_does_not_replace_a_mounted_file(
+    tmp_path: Path, as_edits: bool, seems_new: bool
+) -> None:
+    """A sandbox can put another directory in the place of one that the copy has just created."""
     (tmp_path / "source").write_text("mounted")
     (tmp_path / "file").touch()
     command = ["unshare", "-m", "sh", "-c", "mount --bind source file; echo; read _; cat file"]
@@ -231,8 +235,11 @@ def test_an_archive_does_not_replace_a_mounted_file(tmp_path: Path, as_edits: bo
     with subprocess.Popen(command, cwd=tmp_path, stdin=pipe, stdout=pipe) as sandbox:
         assert sandbox.stdout is not None
         sandbox.stdout.readline()
-        entries = [Entry(b"file", Kind.FILE), Entry(b"file", Kind.SYMLINK, target=b"other")]
-        problems = _unpack(Path(f"/proc/{sandbox.pid}/root"), tmp_path, *entries, as_edits=as_edits)
+        path = os.fsencode(f"{tmp_path.name}/file")
+        entries = [Entry(path, Kind.FILE), Entry(path, Kind.SYMLINK, target=b"other")]
+        root = Path(f"/proc/{sandbox.pid}/root")
+        with redirected(Mock(wraps=os, mkdir=Mock()) if seems_new else os):
+            problems = _unpack(root, tmp_path.parent, *entries, as_edits=as_edits)
         assert sandbox.communicate(b"\n")[0] == b"mounted"
     assert problems == ["a file system is mounted there"] * 2
 
