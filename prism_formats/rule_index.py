@@ -7,7 +7,7 @@ from typing import Final, Generic, TypeVar
 #: The longest key of a rule. Each length costs one lookup for each character of a path.
 _KEY_LENGTH_MAX: Final = 8
 #: Up to this number of rules, trying all of them is faster than these lookups.
-_UNINDEXED_RULES_MAX: Final = 16
+_UNINDEXED_RULES_MAX: Final = 5
 
 _Rule = TypeVar("_Rule")
 _Text = TypeVar("_Text", str, bytes)

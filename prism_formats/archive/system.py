@@ -20,7 +20,8 @@ class _System(threading.local):
     def __getattr__(self, name: str) -> Any:
         function = getattr(self.calls, name)
         # Reaching this method takes longer than many system calls. The property is also per thread.
-        setattr(_System, name, property(operator.attrgetter(f"calls.{name}")))
+        if not name.startswith("_"):
+            setattr(_System, name, property(operator.attrgetter(f"calls.{name}")))
         return function
 
 

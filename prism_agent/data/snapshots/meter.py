@@ -173,16 +173,20 @@ def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement,
     # Two sets, because a file can contain an index. Its chunk then has the id of that layer.
     layers = set[str]()
     counted = set[str]()
+    stacks = {*data.stacks}
 
     def count(snapshot: Snapshot) -> int:
-        size_bytes = _new_bytes(chunks, snapshot.blobs, layers, counted)
-        return size_bytes if layers >= {*snapshot.blobs} else snapshot.data_bytes
+        stacks.add(blobs := snapshot.blobs)
+        if layers.issuperset(blobs):
+            return 0
+        size_bytes = _new_bytes(chunks, blobs, layers, counted)
+        return size_bytes if layers.issuperset(blobs) else snapshot.data_bytes
 
     for_quota = [it for it in data.snapshots if it.kind != SNAPSHOT_KIND_PAUSED]
     sizes = {it.reference: count(it) for it in for_quota}
     if kept_bytes := sum(_new_bytes(chunks, stack, layers, counted) for stack in data.stacks):
         sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
-    contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in for_quota)))}
+    contents = {*map(layers_digest, stacks)}
     paused = {it.reference: count(it) for it in data.snapshots if it.kind == SNAPSHOT_KIND_PAUSED}
     return _Measurement(None, sizes, contents, paused), time.thread_time() - began_s
 
