@@ -6,11 +6,14 @@ import re
 import stat
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from prism_agent.data.views.view import PATH_BYTES_MAX, View
 from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import MIB
+from prism_formats.rule_index import RuleIndex
 
 #: A longer line is an error, because each one becomes a regular expression.
 _PATTERN_BYTES_MAX: Final = 1024
@@ -31,12 +34,32 @@ _TOKEN: Final = re.compile(rb"\[([!^]?+)(\]?+(?:\[:\w+:\]|\\.|[^]])*+)\]|\*+|\\?
 _MEMBER: Final = re.compile(rb"\[:(\w+):\]|\\?(.)(?:-\\?(.))?")
 
 
-class Rule(NamedTuple):
-    """A line of `.gitignore`. Its pattern matches a relative path with a slash at the end."""
+@dataclass
+class Rule:
+    """A line of `.gitignore`.
 
-    pattern: re.Pattern[bytes]
+    Attributes:
+        glob: Matches paths that are relative to the directory of the file.
+    """
+
+    glob: bytes
     is_negated: bool
     is_for_directories: bool
+
+    @cached_property
+    def pattern(self) -> re.Pattern[bytes]:
+        """Matches a relative path with a slash at the end. Most rules never need it."""
+        return re.compile(_translate(self.glob))
+
+    def literals(self) -> list[bytes]:
+        """Return texts that each matching path contains, if it has a slash at both ends."""
+        literals = [b""]
+        for token in _TOKEN.finditer(b"/" + self.glob + b"/"):
+            if token[0].startswith((b"*", b"?", b"[")):
+                literals.append(b"")
+            else:
+                literals[-1] += token[0][-1:]
+        return [each for each in literals if each.strip(b"/")]
 
 
 class _Directory(NamedTuple):
@@ -45,7 +68,7 @@ class _Directory(NamedTuple):
     #: The path of its repository, and the result of `parse_index` for it.
     root: bytes = b""
     tracked: set[int] | None = None
-    rules: tuple[Rule, ...] = ()
+    rules: RuleIndex[bytes, Rule] | None = None
     is_ignored: bool = False
 
 
@@ -96,11 +119,14 @@ class IgnoredFiles:
         if parent.is_ignored or parent.tracked is None or (self._top + b"/").startswith(path):
             return parent.is_ignored
         for directory in reversed(self._stack):
-            for pattern, is_negated, is_for_directories in reversed(directory.rules):
+            if directory.rules is None or directory.root != parent.root:
+                continue
+            self._on_part()
+            for rule in reversed(directory.rules.candidates(path[len(directory.path) - 1 :])):
                 self._on_part()
-                applies = directory.root == parent.root and (is_directory or not is_for_directories)
-                if applies and pattern.fullmatch(path, len(directory.path)):
-                    return not is_negated
+                applies = is_directory or not rule.is_for_directories
+                if applies and rule.pattern.fullmatch(path, len(directory.path)):
+                    return not rule.is_negated
         return False
 
     def _open(self, path: bytes) -> _Directory:
@@ -124,11 +150,11 @@ class IgnoredFiles:
         if tracked is None:
             return _Directory(path)
         own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
-        rules = list[Rule]()
+        rules = RuleIndex[bytes, Rule]()
         for rule in (it for each in (text, own) for it in parse_rules(each)):
             self._on_part()
-            rules.append(rule)
-        return _Directory(path, root, tracked, tuple(rules))
+            rules.add(rule, rule.literals())
+        return _Directory(path, root, tracked, rules if text or own else None)
 
     def _read(self, path: bytes, bytes_max: int = PATH_BYTES_MAX) -> bytes:
         self._on_part()
@@ -198,7 +224,7 @@ def parse_rules(text: bytes) -> Iterator[Rule]:
                 problem = "a rule of what git ignores is too long: ask for the ignored files too"
                 raise OSError(errno.E2BIG, problem)
             path = body.removeprefix(b"/") if b"/" in body else b"**/" + body
-            yield Rule(re.compile(_translate(path)), line.startswith(b"!"), line.endswith(b"/"))
+            yield Rule(path, line.startswith(b"!"), line.endswith(b"/"))
 
 
 def _translate(path: bytes) -> bytes:
