@@ -1,13 +1,17 @@
 """A command that runs in a sandbox."""
 
 import asyncio
+import io
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from operator import methodcaller
 from typing import Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.batches import BatchedIterator, Batches, take_each
 from prism_client.aio.cleanup import complete
 from prism_client.aio.connection import Connection
 from prism_client.aio.results import (
@@ -33,7 +37,7 @@ from prism_contract.errors import (
     SandboxRestoredError,
     WrongStateError,
 )
-from prism_contract.limits import MIB
+from prism_contract.limits import KIB, MIB
 from prism_contract.reasons import has_trait
 
 #: Maximum number of bytes per output stream in a result. It protects this process's memory.
@@ -44,6 +48,13 @@ _KILL_TIMEOUT_S: Final = 5.0
 _EARLY_KILL_TIMEOUT_S: Final = 1.0
 #: The module `signal` has no SIGKILL on Windows.
 _SIGKILL: Final = 9
+#: How much output `lines` splits at once. A short line needs many times its size in memory.
+_BATCH_BYTES: Final = 256 * KIB
+_LINE_TO_TEXT: Final = (
+    methodcaller("removesuffix", b"\r\n"),
+    methodcaller("removesuffix", b"\n"),
+    methodcaller("decode", "utf-8", "replace"),
+)
 _Stream = Literal["stdout", "stderr"]
 
 
@@ -72,9 +83,14 @@ class AsyncExec(HintsMixin):
         #: Whether the caller knows that the command has ended together with its sandbox.
         self._is_lost = False
         self._is_disconnected = False
-        #: Output that `lines` has received but not yielded, and the stream of its last piece.
+        #: The next lines that `lines` yields, with their line endings.
+        self._lines: deque[bytes] = deque()
+        #: The output that `lines` has received after those, and the stream of its last piece.
         self._line = bytearray()
         self._line_stream: _Stream = "stdout"
+        #: The output that the iteration yields next, if any, and whether it follows a gap.
+        self._offered: deque[Output] = deque()
+        self._is_offer_after_gap = False
         #: Output and gaps that were received for the next reader.
         self._unread: list[Output | OutputLostError] = []
         #: Whether the next output follows a gap, and so may begin in the middle of a line.
@@ -105,24 +121,29 @@ class AsyncExec(HintsMixin):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"
 
-    async def __aiter__(self) -> AsyncIterator[Output]:
+    def __aiter__(self) -> AsyncIterator[Output]:
         """Yield the output until the command ends. A later iteration continues where this stops.
 
         Raises:
             OutputLostError: Output is missing at this place.
         """
+        return BatchedIterator(self._output_batches())
+
+    async def _output_batches(self) -> Batches[Output]:
         self._release_line_buffer()
         with self._reading():
             while (output := await self._receive()) is not None:
+                self._is_offer_after_gap = self._is_after_gap
                 self._is_after_gap = False
-                yield output
+                self._offered.append(output)
+                yield take_each(self._offered)
         self._check_exit()
 
     def _check_exit(self) -> None:
         if self._exit is not None:
             check_exit(self._exit, self._stream.timeout_s)
 
-    async def lines(self) -> AsyncIterator[str]:
+    def lines(self) -> AsyncIterator[str]:
         """Yield the output line by line, without line endings.
 
         Raises:
@@ -135,16 +156,17 @@ class AsyncExec(HintsMixin):
                 if "listening" in line:
                     break
         """
+        return BatchedIterator(self._line_batches())
+
+    async def _line_batches(self) -> Batches[str]:
         with self._reading():
             while True:
+                if self._lines:
+                    yield take_each(self._lines, *_LINE_TO_TEXT)
+                    continue
                 if (end := self._line.find(b"\n", self._searched)) >= 0:
-                    line = self._line[:end]
-                    del self._line[: end + 1]
-                    self._searched = 0
-                    is_cut = self._is_after_gap
-                    self._is_after_gap = False
-                    if not is_cut:
-                        yield line.removesuffix(b"\r").decode(errors="replace")
+                    end = max(end, self._line.rfind(b"\n", end, end + _BATCH_BYTES))
+                    self._split_lines(end + 1)
                     continue
                 self._searched = len(self._line)
                 check_size("a line of output", self._searched, OUTPUT_LIMIT_BYTES, "LINE_TOO_LONG")
@@ -157,18 +179,26 @@ class AsyncExec(HintsMixin):
                 if output is not None:
                     self._line += output.data
                     self._line_stream = output.stream
-                    continue
-                if (line := self._line) and not self._is_after_gap:
-                    self._line = bytearray()
-                    yield line.decode(errors="replace")
-                self._check_exit()
-                return
+                elif self._line and not self._is_after_gap:
+                    self._split_lines(len(self._line))
+                else:
+                    self._check_exit()
+                    return
+
+    def _split_lines(self, size: int) -> None:
+        """Move this many bytes from `_line` to `_lines`, except for a line that a gap has cut."""
+        lines = io.BytesIO(self._line[:size]).readlines()
+        self._lines.extend(lines[1:] if self._is_after_gap else lines)
+        del self._line[:size]
+        self._searched = 0
+        self._is_after_gap = False
 
     def _release_line_buffer(self) -> None:
         """Give the output that `lines` has buffered to the next reader."""
         # If the lock is held, `lines` may still be waiting for the end of its line.
-        if self._line and not self._receiving.locked():
-            self._unread.insert(0, Output(self._line_stream, bytes(self._line)))
+        if (self._lines or self._line) and not self._receiving.locked():
+            if data := b"".join((*take_each(self._lines), self._line)):
+                self._unread.insert(0, Output(self._line_stream, data))
             self._line.clear()
             self._searched = 0
 
@@ -186,6 +216,9 @@ class AsyncExec(HintsMixin):
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end. A gap is raised."""
         async with self._receiving:
+            if self._offered and (offered := next(take_each(self._offered), None)) is not None:
+                self._is_after_gap = self._is_offer_after_gap
+                return offered
             received = self._unread.pop(0) if self._unread else await self._receive_new()
         if isinstance(received, OutputLostError):
             self._is_after_gap = True

@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.batches import BatchedIterator, Batches, take_each
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Link
 from prism_client.aio.models import FileEvent
@@ -125,15 +126,18 @@ class AsyncFileWatch:
         self._events: deque[FileEvent] = deque()
         self._is_over = False
 
-    async def __aiter__(self) -> AsyncIterator[FileEvent]:
+    def __aiter__(self) -> AsyncIterator[FileEvent]:
         """Yield the changes. A later iteration continues where this stops.
 
         Raises:
             SandboxGoneError: The sandbox has stopped.
         """
+        return BatchedIterator(self._batches())
+
+    async def _batches(self) -> Batches[FileEvent]:
         while True:
             while self._events:
-                yield self._events.popleft()
+                yield take_each(self._events)
             if self._is_over:
                 return
             events = await self._stream.receive()

@@ -16,6 +16,7 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.start import start_project
+from prism_client.aio.batches import BatchedIterator
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import Submission, start_grader
 from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history
@@ -433,13 +434,14 @@ class AsyncPrism(HintsMixin):
                 revision: watch again without one. Or the cluster has not answered for
                 `request_timeout`: watch again from the last event's revision.
         """
-        return follow(
+        batches = follow(
             self._connection,
             labels=check_texts("labels", labels),
             sandbox=check_text("sandbox", sandbox),
             all_projects=all_projects,
             revision=revision,
         )
+        return BatchedIterator(batches)
 
     async def regions(self) -> list[RegionInfo]:
         """Return the regions in order of their names; none if the cluster has joined no other."""

@@ -11,13 +11,14 @@ import queue
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
+from prism_client.aio.batches import BatchedIterator
 from prism_client.errors import ClientError, IncompleteListError
 from prism_client.forks import check_not_forked
 
@@ -126,10 +127,10 @@ class EventLoop:
         try:
             while True:
                 try:
-                    item = self.run(items.__anext__())
+                    batch = self.run(_next_batch(items))
                 except StopAsyncIteration:
                     return
-                yield item
+                yield from batch
         finally:
             close = getattr(items, "aclose", None)
             # The garbage collector can run this in the loop's thread. Then asyncio closes `items`.
@@ -181,6 +182,13 @@ class EventLoop:
             asyncio.run_coroutine_threadsafe(cancel_all(), self._loop).result(_CLEANUP_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(_CLEANUP_S)
+
+
+async def _next_batch(items: AsyncIterator[Result]) -> Iterable[Result]:
+    """Return the next items: a switch between the threads takes much longer than one item."""
+    if isinstance(items, BatchedIterator):
+        return await anext(items.batches)
+    return (await anext(items),)
 
 
 def _discard(awaitable: Any) -> None:

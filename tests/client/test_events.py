@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.batches import BatchedIterator
 from prism_client.aio.operations import events
 from prism_client.errors import UnreachableError
 from prism_contract.errors import CompactedError, NoLeaderError
@@ -43,7 +44,8 @@ async def follow(
     seen: list[tuple[str, int]] = []
 
     async def read() -> None:
-        async for event in events.follow(Mock(pages=pages, stream=stream, timeout_s=60), **filters):
+        batches = events.follow(Mock(pages=pages, stream=stream, timeout_s=60), **filters)
+        async for event in BatchedIterator(batches):
             seen.append((event.sandbox.name, event.revision))
 
     with pytest.raises(RemoteError, match="too old"):

@@ -1,21 +1,27 @@
 """The stream of one command, over broken connections."""
 
 import asyncio
+import gc
+import itertools
+import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import replace
+from types import FrameType
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncExec, WrongStateError
+from prism_client import AsyncExec, Exec, WrongStateError
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
+from prism_client.sync import event_loop
 from prism_contract.errors import DeadlineError
 from tests.rigs.fakes import prism as fake_prism
 from tests.rigs.fakes.prism import BROKEN, FakePrism
@@ -161,6 +167,60 @@ async def test_the_end_of_a_block_leaves_the_unread_output() -> None:
         assert await anext(process.lines()) == "a"
     assert process.exit_code == 137
     assert (await process.wait()).stdout == "bc\nd\n"
+
+
+def _printing(*pieces: bytes) -> Exec:
+    """Return a sync command that has this output."""
+    received = [*(pb.ExecOutput(data=data) for data in pieces), pb.ExecExit()]
+    return Exec(AsyncExec(_idle(), "web", Mock(receive=AsyncMock(side_effect=received))))
+
+
+def test_sync_lines_wait_for_the_loop_once_for_each_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = event_loop.current()
+    monkeypatch.setattr(loop, "run", run := Mock(wraps=loop.run))
+    lines = [*_printing(b"a\r\n" * 1000, b"\xff\r\r\n\nb\r").lines()]
+    assert lines == [*"a" * 1000, "\ufffd\r", "", "b\r"]
+    assert run.call_count <= 5
+
+
+def test_other_readers_continue_where_sync_lines_are() -> None:
+    process = _printing(b"a\nb\nc\n\xff\r\nd", b"e\nf\n")
+    first = process.lines()
+    assert next(first) == "a"
+    assert next(process.lines()) == "b"
+    assert next(first) == "c"
+    assert next(iter(process)).data == b"\xff\r\nd"
+    assert process.wait().stdout == "e\nf\n"
+    assert [*first] == []
+
+
+@pytest.mark.parametrize("read", [Exec.lines, Exec.__iter__])
+def test_ctrl_c_at_any_point_of_a_sync_iteration_loses_nothing(read: Any) -> None:
+    pieces = (b"a\nb\nc", b"d\n", b"e\nf")
+    expected = [*read(_printing(*pieces))]
+
+    def interrupt(frame: FrameType, event: str, _argument: object) -> None:
+        is_in_sdk = "prism_client" in frame.f_code.co_filename
+        if event == "c_return" and is_in_sdk and next(returns) == point:
+            raise KeyboardInterrupt
+
+    for point in itertools.count():  # noqa: B007 - `interrupt` reads it
+        returns = itertools.count()
+        process = _printing(*pieces)
+        items = read(process)
+        seen: list[object] = []
+        gc.disable()  # a finalizer would swallow the interrupt
+        try:
+            sys.setprofile(interrupt)
+            seen.extend(items)
+            break
+        except KeyboardInterrupt:
+            seen.extend(read(process))
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+            assert seen == expected
+    assert point > 3
 
 
 async def test_a_wait_after_a_disconnect_is_an_error_and_no_cancellation(

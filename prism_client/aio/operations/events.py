@@ -1,12 +1,13 @@
 """Follows the changes of sandboxes without a gap."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.batches import Batches
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import SandboxEvent, SandboxInfo
 from prism_client.aio.watching import list_sandboxes, watch
@@ -22,7 +23,7 @@ async def follow(
     sandbox: str = "",
     all_projects: bool = False,
     revision: int = 0,
-) -> AsyncGenerator[SandboxEvent, None]:
+) -> Batches[SandboxEvent]:
     """Yield each change after a revision. Without a revision, begin with the existing sandboxes.
 
     Fails like `watch`. The arguments are the fields of a WatchSandboxesRequest.
@@ -40,10 +41,9 @@ async def follow(
         )
         records, revision = await _list_with_revision(connection, wanted)
         records = [it for it in records if sandbox in ("", it.id, it.name)]
-        for record in records:
-            listed[record.id] = record.revision
-            # A program that resumes in the middle of the list needs the list again.
-            yield event(record, revision if record is records[-1] else 0, is_initial=True)
+        listed = {record.id: record.revision for record in records}
+        # A program that resumes in the middle of the list needs the list again.
+        yield (event(it, revision if it is records[-1] else 0, is_initial=True) for it in records)
     request = pb.WatchSandboxesRequest(
         revision=revision,
         label_selector=labels,
@@ -56,7 +56,7 @@ async def follow(
             # A later page of the list can be newer than the revision of the first page.
             if record.revision > listed.get(record.id, 0):
                 listed.pop(record.id, None)
-                yield event(record, record.revision, is_initial=False)
+                yield iter((event(record, record.revision, is_initial=False),))
 
 
 async def _list_with_revision(
