@@ -52,10 +52,16 @@ def _read_script(name: str) -> str:
 
 
 _SCRIPT: Final = _read_script("session.sh")
-#: The parts that sh cannot parse.
-_BASH_SCRIPT: Final = _read_script("session.bash") + _read_script("session_jobs.bash")
+#: The parts that sh cannot parse, by the variables in which a shell gets them.
+_BASH_SCRIPTS: Final = {
+    "__prism_bash_script": _read_script("session.bash"),
+    "__prism_jobs_script": _read_script("session_jobs.bash"),
+    "__prism_repairs_script": _read_script("session_repairs.bash"),
+}
 #: The functions and variables of the scripts, which are no part of the state.
-_NAMES: Final = " ".join(sorted({*re.findall(r"__prism_\w+", _SCRIPT + _BASH_SCRIPT)}))
+_NAMES: Final = " ".join(
+    sorted({*re.findall(r"__prism_\w+", "".join((_SCRIPT, *_BASH_SCRIPTS.values())))})
+)
 #: One line, so that errors have the line numbers of the command. Only the command has output, so
 #: `set -x` and traps show nothing else. Before `&&`, a failure triggers neither `set -e` nor the
 #: trap for ERR. With `builtin`, both still apply to the commands inside of `eval`.
@@ -174,7 +180,7 @@ def in_session(
     changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN))
     changed.listed_argv[:] = start.listed_argv or ("/bin/sh", "-c", text)
     changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
-    changed.env["__prism_bash_script"] = _BASH_SCRIPT
+    changed.env.update(_BASH_SCRIPTS)
     return changed
 
 

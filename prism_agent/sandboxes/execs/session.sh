@@ -197,8 +197,16 @@ __prism_clear_environment() {
   [ -z "$__prism_bash" ] || eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
 }
 
-__prism_write() (
+__prism_write() {
   __prism_state=$(__prism_dump) || return 1
+  # Most commands change nothing, and need no second subshell.
+  [ ! -f "$__prism_file:status" ] && __prism_is_unchanged && return 0
+  __prism_replace_file
+}
+
+__prism_is_unchanged() { [ "$__prism_status$__prism_newline$__prism_state" = "$__prism_loaded" ]; }
+
+__prism_replace_file() (
   [ -z "$__prism_bash" ] || { shopt -u expand_aliases nocasematch; set -B; }
   if [ -f "$__prism_file:status" ]; then
     __prism_clear_environment
@@ -207,7 +215,7 @@ __prism_write() (
   # Variables, functions, and all the rest.
   [ "${#__prism_state}" -le "$((3 * __prism_length_max))" ] || return 1
   __prism_secrets __prism_hide
-  [ "$__prism_status$__prism_newline$__prism_state" != "$__prism_loaded" ] || return 0
+  __prism_is_unchanged && return 0
   # A server that ends late must not undo what other commands have changed since its start.
   __prism_read "$__prism_file"
   __prism_loaded=${__prism_loaded#*"$__prism_newline"}
@@ -303,6 +311,7 @@ set -f
 __prism_bash=${BASH_VERSINFO+yes} __prism_start=$PWD __session_flags=
 [ -z "$__prism_bash" ] || eval "$__prism_bash_script"
 unset __prism_bash_script
+[ "$__prism_bash" ] || unset __prism_jobs_script __prism_repairs_script
 # The variables of this call hide those of the session until the command has ended.
 __prism_copy call $__prism_own
 for __prism_name in $__prism_own; do

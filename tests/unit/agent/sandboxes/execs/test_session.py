@@ -153,6 +153,11 @@ CASES = {
         "wait %7 $! 2>log; echo $? $(<f); jobs",
         "0 built\n[0]",
     ),
+    "aliases do not change the code for the first job": (
+        "alias a='echo a' for=: case=: if=: continue=exit; sleep 600 &",
+        "jobs | tr -s ' '; kill %1; a",
+        "[1]+ Running sleep 600 &\na\n[0]",
+    ),
     "disown": ("sleep 600 &", "disown", "wait; type -t wait; kill $!", "builtin\n[0]"),
 }
 
