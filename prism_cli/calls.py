@@ -2,18 +2,19 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack
-
-from prism.image.v1 import image_pb2 as pb
+from typing import TYPE_CHECKING
 
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
-from prism_client.aio.operations.projects import get_project
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.failures import error_of
 from prism_client.sync.client import Arguments, Client, Operation, Response
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
+
+if TYPE_CHECKING:
+    from prism.image.v1.image_pb2 import NodeFailure
 
 
 def run_once(
@@ -36,7 +37,7 @@ def run_on_sandbox(
         return run(operation(client.sandbox(name)))
 
 
-def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:
+def as_error(failure: "NodeFailure") -> tuple[str, PrismError]:
     """Return the name of the node and its error."""
     return f"node {failure.node_name}", error_of(failure)
 
@@ -44,7 +45,7 @@ def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:
 def remove_each(
     settings: Settings,
     names: Iterable[str],
-    remove: Operation[[str], tuple[bool, Sequence[pb.NodeFailure]] | None],
+    remove: Operation[[str], tuple[bool, Sequence["NodeFailure"]] | None],
 ) -> None:
     """Remove objects, and print the name of each one that was removed.
 
@@ -73,4 +74,6 @@ def remove_each(
 def check_project(client: Client) -> None:
     """Raise NotFoundError for an unknown project, so that commands do not print an empty list."""
     if client.connection.config.project:
+        from prism_client.aio.operations.projects import get_project
+
         client.run(get_project)

@@ -3,15 +3,24 @@
 import asyncio
 import sys
 from collections.abc import Awaitable
-from typing import TypeVar
+from importlib import import_module
+from typing import TYPE_CHECKING, TypeVar
 
 if sys.version_info >= (3, 11):
     from asyncio import TaskGroup
+else:
+    from taskgroup import TaskGroup
 
+if TYPE_CHECKING:
     import tomllib
 else:
-    import tomli as tomllib
-    from taskgroup import TaskGroup
+
+    def __getattr__(name: str) -> object:
+        """Import the parser for TOML at its first use. Without a context file, there is none."""
+        if name != "tomllib":
+            raise AttributeError(name)
+        return import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
+
 
 __all__ = ["TaskGroup", "tomllib", "wait_for"]
 

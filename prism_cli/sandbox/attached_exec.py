@@ -22,7 +22,6 @@ from prism_client.aio.operations import commands
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.results import Usage, exit_code_of
 from prism_client.aio.streams.execs import ExecStream, OnGap
-from prism_client.spec_texts import misses_network
 from prism_client.sync.event_loop import current
 from prism_contract.errors import PrismError
 from prism_contract.limits import DISCONNECT_GRACE_S
@@ -374,9 +373,13 @@ def run_attached(
         print_message(f"a shell is needed for this: prismctl {caller} {shell_command}")
     elif not attached.has_stdin and misses_input(argv):
         print_message(f"{program} got no input; to send it standard input, add the option -i")
-    elif status and misses_network(" ".join(argv)):
-        hint = attached.network_hint(is_removed=caller == "run")
-        if hint:
+    elif status:
+        from prism_client.spec_texts import misses_network
+
+        is_removed = caller == "run"
+        if misses_network(" ".join(argv)) and (
+            hint := attached.network_hint(is_removed=is_removed)
+        ):
             print_message(hint)
     if shows_usage:
         print_message(str(Usage.from_exit(ended) or "the node has not measured this command"))

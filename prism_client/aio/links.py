@@ -3,22 +3,12 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, cast
+from functools import cached_property
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc.aio
-from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
-from prism.cluster.v1 import cluster_pb2_grpc, join_pb2_grpc
-from prism.direct.v1 import direct_pb2_grpc
-from prism.history.v1 import history_pb2_grpc
-from prism.image.v1 import image_pb2_grpc
-from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
-from prism.project.v1 import project_pb2_grpc
-from prism.recording.v1 import recording_pb2_grpc
-from prism.region.v1 import region_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
-from prism.secret.v1 import secret_pb2_grpc
-from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
-from prism.volume.v1 import volume_pb2_grpc
 
 from prism_contract.causes import KEEP_REPORT, KNOWN_RECOVERIES, RETRY_AGE
 from prism_contract.direct import USE_CONTROL_PLANE
@@ -27,37 +17,81 @@ from prism_contract.numerals import parse_integer
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.trust import Authorities
 
+if TYPE_CHECKING:
+    from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
+    from prism.cluster.v1 import cluster_pb2_grpc, join_pb2_grpc
+    from prism.direct.v1 import direct_pb2_grpc
+    from prism.history.v1 import history_pb2_grpc
+    from prism.image.v1 import image_pb2_grpc
+    from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
+    from prism.project.v1 import project_pb2_grpc
+    from prism.recording.v1 import recording_pb2_grpc
+    from prism.region.v1 import region_pb2_grpc
+    from prism.secret.v1 import secret_pb2_grpc
+    from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
+    from prism.volume.v1 import volume_pb2_grpc
+
+
+def _stub(file: str, service: str) -> Any:
+    """Return a property that imports a service at its first use. Most programs use only one."""
+
+    def create(stubs: "Stubs") -> Any:
+        module = import_module(f"prism.{file}_pb2_grpc")
+        return getattr(module, f"{service}Stub")(stubs._channel)
+
+    return cached_property(create)
+
 
 class Stubs:
     """The gRPC stubs of one channel."""
 
+    nodes: "node_pb2_grpc.NodeServiceAsyncStub" = _stub("node.v1.node", "NodeService")
+    node_groups: "node_group_pb2_grpc.NodeGroupServiceAsyncStub" = _stub(
+        "node.v1.node_group", "NodeGroupService"
+    )
+    regions: "region_pb2_grpc.RegionServiceAsyncStub" = _stub("region.v1.region", "RegionService")
+    images: "image_pb2_grpc.ImageServiceAsyncStub" = _stub("image.v1.image", "ImageService")
+    snapshots: "snapshot_pb2_grpc.SnapshotServiceAsyncStub" = _stub(
+        "snapshot.v1.snapshot", "SnapshotService"
+    )
+    histories: "history_pb2_grpc.HistoryServiceAsyncStub" = _stub(
+        "history.v1.history", "HistoryService"
+    )
+    snapshot_files: "files_pb2_grpc.SnapshotFileServiceAsyncStub" = _stub(
+        "snapshot.v1.files", "SnapshotFileService"
+    )
+    volumes: "volume_pb2_grpc.VolumeServiceAsyncStub" = _stub("volume.v1.volume", "VolumeService")
+    recordings: "recording_pb2_grpc.RecordingServiceAsyncStub" = _stub(
+        "recording.v1.recording", "RecordingService"
+    )
+    secrets: "secret_pb2_grpc.SecretServiceAsyncStub" = _stub("secret.v1.secret", "SecretService")
+    registries: "image_pb2_grpc.RegistryServiceAsyncStub" = _stub(
+        "image.v1.image", "RegistryService"
+    )
+    cluster: "cluster_pb2_grpc.ClusterServiceAsyncStub" = _stub(
+        "cluster.v1.cluster", "ClusterService"
+    )
+    joining: "join_pb2_grpc.JoinServiceAsyncStub" = _stub("cluster.v1.join", "JoinService")
+    projects: "project_pb2_grpc.ProjectServiceAsyncStub" = _stub(
+        "project.v1.project", "ProjectService"
+    )
+    access: "access_pb2_grpc.AccessServiceAsyncStub" = _stub("access.v1.access", "AccessService")
+    logins: "login_pb2_grpc.LoginServiceAsyncStub" = _stub("access.v1.login", "LoginService")
+    grants: "direct_pb2_grpc.GrantServiceAsyncStub" = _stub("direct.v1.direct", "GrantService")
+
     def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._channel = channel
         self.sandboxes = sandbox_pb2_grpc.SandboxServiceStub(channel)
         self.single_exec = _single_exec(channel, "prism.sandbox.v1.SandboxService")
-        self.nodes = node_pb2_grpc.NodeServiceStub(channel)
-        self.node_groups = node_group_pb2_grpc.NodeGroupServiceStub(channel)
-        self.regions = region_pb2_grpc.RegionServiceStub(channel)
-        self.images = image_pb2_grpc.ImageServiceStub(channel)
-        self.snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel)
-        self.histories = history_pb2_grpc.HistoryServiceStub(channel)
-        self.snapshot_files = files_pb2_grpc.SnapshotFileServiceStub(channel)
-        self.volumes = volume_pb2_grpc.VolumeServiceStub(channel)
-        self.recordings = recording_pb2_grpc.RecordingServiceStub(channel)
-        self.secrets = secret_pb2_grpc.SecretServiceStub(channel)
-        self.registries = image_pb2_grpc.RegistryServiceStub(channel)
-        self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
-        self.joining = join_pb2_grpc.JoinServiceStub(channel)
-        self.projects = project_pb2_grpc.ProjectServiceStub(channel)
-        self.access = access_pb2_grpc.AccessServiceStub(channel)
-        self.logins = login_pb2_grpc.LoginServiceStub(channel)
-        self.grants = direct_pb2_grpc.GrantServiceStub(channel)
 
 
 class NodeStubs(Stubs):
     """The stubs of a channel to a node. It has only the methods of DirectService."""
 
+    node: "direct_pb2_grpc.DirectServiceAsyncStub" = _stub("direct.v1.direct", "DirectService")
+
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self.node = direct_pb2_grpc.DirectServiceStub(channel)
+        self._channel = channel
         self.sandboxes = self.snapshot_files = cast("Any", self.node)
         self.single_exec = _single_exec(channel, "prism.direct.v1.DirectService")
 

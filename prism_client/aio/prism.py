@@ -12,11 +12,11 @@ from typing import Literal, cast
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
+from prism_client.aio.batches import BatchedIterator
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.binds import ServiceBinds
 from prism_client.aio.composing.start import start_project
-from prism_client.aio.batches import BatchedIterator
 from prism_client.aio.connection import Connection
 from prism_client.aio.grading import Submission, start_grader
 from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history

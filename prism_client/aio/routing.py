@@ -11,8 +11,6 @@ from weakref import ref
 
 import grpc
 import grpc.aio
-from prism.cluster.v1 import cluster_pb2
-from prism.region.v1 import region_pb2
 
 from prism_client.aio.channels import find_authority, first_reachable, is_connected, open_channel
 from prism_client.aio.direct import DirectPath, direct_sandbox
@@ -185,6 +183,8 @@ class Router:
         self._schedule_member_refresh(ASK_INTERVAL_S)
         if not self._members.are_old or link.address not in self._addresses:
             return
+        from prism.cluster.v1 import cluster_pb2  # a short program never needs it
+
         # Explicit metadata replaces the channel's metadata, so the call is not sent to another
         # region.
         token = self.config.token
@@ -205,6 +205,8 @@ class Router:
         Until then, and if the direct route fails later, the configured control nodes forward the
         calls.
         """
+        from prism.region.v1 import region_pb2  # most programs never need it
+
         request = region_pb2.ListRegionsRequest()
         with suppress(grpc.RpcError):
             answer = await link.stubs.regions.ListRegions(request, timeout=self.timeout_s)

@@ -11,7 +11,7 @@ import queue
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
@@ -124,15 +124,17 @@ class EventLoop:
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """Yield the items of an asynchronous iterator."""
+        # A switch between the threads takes much longer than an item, so take whole batches.
+        source: AsyncIterator[Any] = items.batches if isinstance(items, BatchedIterator) else items
         try:
             while True:
                 try:
-                    batch = self.run(_next_batch(items))
+                    received = self.run(source.__anext__())
                 except StopAsyncIteration:
                     return
-                yield from batch
+                yield from (received,) if source is items else received
         finally:
-            close = getattr(items, "aclose", None)
+            close = getattr(source, "aclose", None)
             # The garbage collector can run this in the loop's thread. Then asyncio closes `items`.
             if close is not None and self._can_wait():
                 self.run(close())
@@ -182,13 +184,6 @@ class EventLoop:
             asyncio.run_coroutine_threadsafe(cancel_all(), self._loop).result(_CLEANUP_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(_CLEANUP_S)
-
-
-async def _next_batch(items: AsyncIterator[Result]) -> Iterable[Result]:
-    """Return the next items: a switch between the threads takes much longer than one item."""
-    if isinstance(items, BatchedIterator):
-        return await anext(items.batches)
-    return (await anext(items),)
 
 
 def _discard(awaitable: Any) -> None:

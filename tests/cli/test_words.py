@@ -44,6 +44,7 @@ def test_a_wrong_command_is_explained(words: str, meant: str) -> None:
         (["--help"], r"grpc|rich|yaml|google.protobuf|asyncio|typer"),
         (["exec", "-h"], r"prism_cli\..*\.(commands?|logs|cp)"),
         (["exec", "-h"], r"prism_client\.aio\.copying|prism_formats.*|typing_extensions"),
+        (["exec", "-h"], r"prism\.(access|cluster|history|image|node|project)|tomllib"),
         (["ls", "-h"], r"prism_client\.aio\.operations\.(commands|sandboxes)"),
     ],
 )

@@ -21,7 +21,8 @@ def test_each_call_for_clients_has_a_route() -> None:
         "^/grpc|(RegionExchange|RegionTransfer|Grant)Service|JoinAgent|SetMachineTokens"
     )
     assert routes == {path for path in (*ROLES, *PUBLIC) if not of_daemons.search(path)} - AGENTS
-    assert {*SERVICES, "grants", "single_exec"} == vars(Stubs(_Channel())).keys()  # type: ignore[arg-type]
+    stubs = {name for name in dir(Stubs(_Channel())) if not name.startswith("_")}  # type: ignore[arg-type]
+    assert stubs == {*SERVICES, "grants", "single_exec"}
 
 
 def test_no_two_calls_have_the_same_route() -> None:

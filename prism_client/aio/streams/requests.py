@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 import grpc
-from prism.history.v1 import history_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Attempts, Link, Stubs
@@ -40,6 +39,8 @@ async def wait_for_steps(connection: Connection, sandbox: str) -> bool:
     Returns:
         False if the sandbox has no history, or its node does not answer.
     """
+    from prism.history.v1 import history_pb2  # most commands never need it
+
     request = history_pb2.ListStepsRequest(sandbox=sandbox, first_step=_AFTER_ALL_STEPS)
     timeout_s = max(connection.timeout_s, _STEPS_TIMEOUT_S)
     try:

@@ -69,7 +69,9 @@ Handler = Callable[[Any], Awaitable[Any]]
 
 def _methods_of(stubs: type[Stubs]) -> list[MethodDescriptor]:
     channel = Mock()
-    stubs(channel)
+    made = stubs(channel)
+    for name in vars(stubs):  # most stubs are created at their first use
+        getattr(made, name, None)
     paths = {call.args[0][1:].replace("/", ".") for call in channel.method_calls}
     return [descriptor_pool.Default().FindMethodByName(path) for path in sorted(paths)]
 
