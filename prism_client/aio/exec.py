@@ -216,7 +216,8 @@ class AsyncExec(HintsMixin):
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end. A gap is raised."""
         async with self._receiving:
-            if self._offered and (offered := next(take_each(self._offered), None)) is not None:
+            offered: Output | None = next(take_each(self._offered), None) if self._offered else None
+            if offered is not None:
                 self._is_after_gap = self._is_offer_after_gap
                 return offered
             received = self._unread.pop(0) if self._unread else await self._receive_new()

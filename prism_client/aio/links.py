@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 def _stub(file: str, service: str) -> Any:
     """Return a property that imports a service at its first use. Most programs use only one."""
 
-    def create(stubs: "Stubs") -> Any:
+    def create(self: "Stubs") -> Any:
         module = import_module(f"prism.{file}_pb2_grpc")
-        return getattr(module, f"{service}Stub")(stubs._channel)
+        return getattr(module, f"{service}Stub")(self._channel)
 
     return cached_property(create)
 
