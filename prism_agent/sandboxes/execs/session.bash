@@ -54,6 +54,25 @@ __prism_resume() {
   if __prism_load_jobs; then __prism_resume_jobs; fi
 }
 
+# __prism_programs has the names that a plain command runs (see session.py). Such a command cannot
+# change this shell. This empties the variable if the command may need saving after all: a name is a
+# function or an alias, `set -k`, `set -x` or FUNCNEST is on, the file is not whole, or there are jobs.
+__prism_check_programs() {
+  case $__session_flags/$__session_nesting in *[kx]* | */?*) __prism_programs= ;; esac
+  [ "$__prism_is_loaded" ] && [ "$__prism_jobs_script" ] || __prism_programs=
+  for __prism_name in "${__prism_program_list[@]}"; do
+    if declare -F "$__prism_name" || alias "$__prism_name"; then __prism_programs=; fi
+  done >/dev/null
+}
+__prism_program_list=($__prism_programs)
+
+# After a plain command, only the status can be new, or the directory can have another name.
+__prism_skip_saving() {
+  case $__prism_loaded in "$__prism_status$__prism_newline"*)
+    [ -f "$__prism_file:status" ] || [ ! "${PWD-}" -ef . ] || __prism_file=
+  esac
+}
+
 __prism_print_shell() {
   command echo '__prism_options() {'
   [ "$__prism_has_ended" ] || set +o

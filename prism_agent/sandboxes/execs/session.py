@@ -37,13 +37,28 @@ _STATE_LENGTH_MAX: Final = 1 * MIB
 _WRITE_S: Final = 10.0
 #: Variables that `launch` or bash sets.
 _DEFAULT_VARIABLES: Final = ("PATH", "HOME", "TERM", "SHELL", "HOSTNAME")
-#: How much of a command is searched for `$!`. The search blocks the event loop.
+#: How much of a command is searched for `$!` or programs. The search blocks the event loop.
 _SCAN_LENGTH_MAX: Final = 8 * KIB
 #: A piece of shell code outside of double quotes, and one inside. No piece splits a `$!`.
 _TOKEN: Final = re.compile(
     r"""\\.!?|\$\$!?|\$!|\$'(\\.|[^'\\])*+'|'[^']*'|(?<![^\s;&|(])#[^\n]*|<<<|(?!<<)[^'`]""", re.S
 )
 _QUOTED_TOKEN: Final = re.compile(r"""\\.!?|\$\$!?|\$!|(?!\$\([^)'"(<#]*+[^)])[^`]""", re.S)
+#: A plain command has only programs with literal arguments, in pipes and lists. Such as
+#: `grep -r 'a b' src 2>&1 | head`. The group is the name of a program.
+_PLAIN_STEP: Final = re.compile(
+    r"""[ \n]*([\w./][\w./+-]*)(?:\ (?:[\w ./+,:=@%^~*?>-]|<(?!<)|(?<=>)&[12]"""
+    r"""|'[^']*'|"[^"$`\\]*")*)?(?:&&|\|\|?|[;\n]|\Z)""",
+    re.ASCII,
+)
+#: The keywords and builtins of bash that are no programs. Others, such as `echo`, change nothing.
+_SHELL_WORDS: Final = frozenset(
+    """. alias bg bind break builtin caller case cd command compgen complete compopt continue coproc
+    declare dirs disown do done elif else enable esac eval exec exit export fc fg fi for function
+    getopts hash help history if in jobs kill let local logout mapfile popd printf pushd read
+    readarray readonly return select set shift shopt source suspend test then time times trap type
+    typeset ulimit umask unalias unset until wait while""".split()  # noqa: SIM905
+)
 
 
 def _read_script(name: str) -> str:
@@ -52,6 +67,7 @@ def _read_script(name: str) -> str:
 
 
 _SCRIPT: Final = _read_script("session.sh")
+_SECRETS_SCRIPT: Final = _read_script("session_secrets.sh")
 #: The parts that sh cannot parse, by the variables in which a shell gets them.
 _BASH_SCRIPTS: Final = {
     "__prism_bash_script": _read_script("session.bash"),
@@ -60,7 +76,9 @@ _BASH_SCRIPTS: Final = {
 }
 #: The functions and variables of the scripts, which are no part of the state.
 _NAMES: Final = " ".join(
-    sorted({*re.findall(r"__prism_\w+", "".join((_SCRIPT, *_BASH_SCRIPTS.values())))})
+    sorted(
+        {*re.findall(r"__prism_\w+", "".join((_SCRIPT, _SECRETS_SCRIPT, *_BASH_SCRIPTS.values())))}
+    )
 )
 #: One line, so that errors have the line numbers of the command. Only the command has output, so
 #: `set -x` and traps show nothing else. Before `&&`, a failure triggers neither `set -e` nor the
@@ -163,6 +181,7 @@ def in_session(
         "inherited": _join_names((*inherited, *start.env)),
         "added": _join_names({*start.env}.difference(inherited)),
         "last_job_uses": _find_last_job_uses(code[:_SCAN_LENGTH_MAX]),
+        "programs": "" if start.cwd or secrets else _find_programs(code),
         "own": _join_names(start.env),
         "cwd": _to_cd_argument(start.cwd, context.user.home),
         "status": "" if last_status is None else str(last_status),
@@ -182,6 +201,20 @@ def in_session(
     changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
     changed.env.update(_BASH_SCRIPTS)
     return changed
+
+
+def _find_programs(code: str) -> str:
+    """Return the programs of a plain command, after which nothing needs saving; else ""."""
+    if len(code) > _SCAN_LENGTH_MAX:
+        return ""
+    programs = set[str]()
+    offset = 0
+    while offset < len(code):
+        if not (step := _PLAIN_STEP.match(code, offset)) or step[1] in _SHELL_WORDS:
+            return ""
+        programs.add(step[1])
+        offset = step.end()
+    return " ".join(programs)
 
 
 def _find_last_job_uses(code: str) -> str:
@@ -227,4 +260,6 @@ def _read_secrets(secrets: Sequence[sandbox_pb2.SecretUse]) -> tuple[str, list[s
             calls.append(f"__prism_read {shlex.quote(use.path)}")
             calls.append(f'__prism_secret "$1" {key} "$__prism_value"')
     code = "".join(f"{copy}=${name}\n" for copy, name in copies.items())
+    if secrets:
+        code += _SECRETS_SCRIPT
     return f"{code}__prism_secrets() {{ {'; '.join(calls)}; }}", [*copies]

@@ -39,59 +39,6 @@ __prism_identify() {
   [ "$1" != Z ]
 }
 
-# ── secrets ──
-
-# Replaces each $2 by $3 in the text $1, and sets __prism_value to the result.
-__prism_replace() {
-  if [ "$__prism_bash" ]; then __prism_value=${1//"$2"/"$3"}; return 0; fi
-  __prism_value=
-  while case $1 in *"$2"*) ;; *) break ;; esac; do
-    __prism_value=$__prism_value${1%%"$2"*}$3
-    set -- "${1#*"$2"}" "$2" "$3"
-  done
-  __prism_value=$__prism_value$1
-}
-
-# Both take a text and its placeholder, and change __prism_state.
-__prism_hide() {
-  case $__prism_state in *"$1"*)
-    __prism_replace "$__prism_state" "$1" "$2"
-    __prism_state=$__prism_value
-  esac
-}
-__prism_reveal() { __prism_hide "$2" "$1"; }
-
-# Calls $1 for each form that the secret $3, whose id is $2, can have in shell code, and for each of
-# its words. Texts below 8 characters are skipped, because they also occur by chance.
-__prism_secret() {
-  local __call="$1" __id="$2" __secret="${3%"$__prism_newline"}" __each __other __shape
-  local LC_ALL=C IFS="$__prism_newline 	\"'\\\$\`=,:@"
-  [ ${#__secret} -ge 8 ] || return 0
-  if [ "$__prism_bash" ]; then
-    __other=$__secret
-    for __each in \\ \" \$ \`; do __other=${__other//"$__each"/"\\$__each"}; done
-    command printf -v __each %q "$__prism_newline$__secret"
-    __prism_replace "$__secret" \' "'\\''"
-    set -- "$__other" "${__each:4:${#__each}-5}" "$__prism_value" "$__secret"
-  else
-    __prism_replace "$__secret" \' "'\"'\"'"
-    __prism_replace "$__prism_value" "\"''\"" ""
-    set -- "${__prism_value%\'}" "$__secret"
-  fi
-  # The placeholder says in which kinds of quotes a form is valid, because the secret can change.
-  for __each; do
-    __shape=
-    for __other; do [ "$__each" = "$__other" ]; __shape=$__shape$?; done
-    "$__call" "$__each" "%secret%$__id%$__shape%"
-  done
-  set -- $__secret
-  __other=0
-  for __each; do
-    __other=$((__other + 1))
-    [ ${#__each} -lt 8 ] || "$__call" "$__each" "%secret%$__id%$__other/$#%"
-  done
-}
-
 # ── inherited variables; a copy is "ATTRIBUTES=VALUE", or empty if the variable is unset ──
 
 # Sets __prism_value to a copy of the variable $1.
@@ -241,6 +188,7 @@ __prism_save() {
   __prism_status=$? __prism_flags=$- __prism_has_ended=$1
   # A job that gets a signal directly after its start can still have the trap of its parent.
   case ${BASHPID:-$$} in "$$") ;; *) __prism_file= ;; esac
+  case $1/$__prism_programs in /?*) __prism_skip_saving ;; esac
   case $__prism_file in ?*)
     __prism_nesting=${FUNCNEST-}
     case $__prism_nesting in ?*) set +a; FUNCNEST= ;; esac
@@ -277,7 +225,7 @@ __prism_enter() {
 # In another directory, a command such as `rm -r *` would do harm.
 __prism_refuse() {
   __prism_say "cannot enter $1, so the command did not run; the session is now in $PWD"
-  __prism_text='! \:'
+  __prism_text='! \:' __prism_programs=
 }
 
 # $! cannot be assigned, so this changes the text. For each $! in it, an argument says whether to do so.
@@ -302,6 +250,7 @@ __prism_begin() {
     case $__session_flags in *"$__prism_name"*) set -- "$@" "-$__prism_name" ;; esac
   done
   __prism_options
+  [ -z "$__prism_programs" ] || __prism_check_programs
   [ -z "$__session_nesting" ] || FUNCNEST=$__session_nesting
   set "$@"
   return "$__prism_status"
@@ -311,7 +260,7 @@ set -f
 __prism_bash=${BASH_VERSINFO+yes} __prism_start=$PWD __session_flags=
 [ -z "$__prism_bash" ] || eval "$__prism_bash_script"
 unset __prism_bash_script
-[ "$__prism_bash" ] || unset __prism_jobs_script __prism_repairs_script
+[ "$__prism_bash" ] || { unset __prism_jobs_script __prism_repairs_script; __prism_programs=; }
 # The variables of this call hide those of the session until the command has ended.
 __prism_copy call $__prism_own
 for __prism_name in $__prism_own; do

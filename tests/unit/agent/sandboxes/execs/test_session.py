@@ -9,6 +9,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.api.execs import validate_start
+from prism_agent.sandboxes.execs.session import _find_programs
 from prism_contract.errors import InvalidArgumentError
 from tests.unit.agent.sandboxes.execs.shells import PATH, Session, run_in_one_shell
 
@@ -158,6 +159,27 @@ CASES = {
         "jobs | tr -s ' '; kill %1; a",
         "[1]+ Running sleep 600 &\na\n[0]",
     ),
+    "a function is no program": (
+        "f() { A=1; unset -f f; }",
+        "true | true; f a",
+        "echo $A",
+        "1\n[0]",
+    ),
+    "an alias is no program": ("alias a='A=1; unalias a'", "a", "echo $A", "1\n[0]"),
+    "a trace changes a variable": (
+        "PS4='$((N++))'; set -x",
+        "true",
+        "{ set +x; } 2>&-; echo $((N > 0))",
+        "1\n[0]",
+    ),
+    "status of a program": ("true", "false", "echo $?", "1\n[0]"),
+    "a program renames the directory": (
+        "mkdir a; cd a",
+        "mv ../a ../b",
+        "echo ${PWD##*/}",
+        "b\n[0]",
+    ),
+    "set -e ends a program": ("set -e; false && true", "false", "false; echo on", "on\n[0]"),
     "disown": ("sleep 600 &", "disown", "wait; type -t wait; kill $!", "builtin\n[0]"),
 }
 
@@ -270,6 +292,34 @@ def test_only_the_changes_of_commands_are_saved(tmp_path: Path, shell: str) -> N
     assert run("echo $A $B ${C-none} $OLD $PWD") == "1 1 none new /usr\n[0]"
     assert (tmp_path / "0/main").stat().st_ino == inode
     assert {*re.findall(r"__prism_(\w+)", run.saved())} == {"options", "is_loaded"}
+
+
+@pytest.mark.parametrize(
+    ("text", "is_saved"),
+    [
+        ("true", False),
+        ("echo 'a $b; cd' \"c\" 2>&1 | /bin/cat >out && ls -l *\n", False),
+        ("true; cd .", True),
+        ("echo ${A:=1}", True),
+        ('echo "$((A = 1))"', True),
+        ("echo {A}>out", True),
+        ("true # '\nA=1 # '", True),
+        ("true \\'; A=1 #'", True),
+        ("true &", True),
+        ("A=1", True),
+    ],
+)
+def test_a_plain_command_saves_nothing(tmp_path: Path, text: str, is_saved: bool) -> None:
+    run = Session(tmp_path)
+    run("true")
+    (tmp_path / "0/main").write_text(run.saved() + "# marker\n")
+    run(text)
+    assert ("marker" not in run.saved()) == is_saved
+
+
+def test_no_builtin_that_can_change_the_shell_counts_as_a_program(tmp_path: Path) -> None:
+    words = Session(tmp_path)("compgen -bk").split()
+    assert {*filter(_find_programs, words)} == {"echo", "false", "pwd", "true"}
 
 
 def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
