@@ -42,7 +42,9 @@ class TokenBucket:
 
     def take(self, now_s: float, count: float = 1) -> bool:
         """Charge `count` tokens if there is at least one, and return whether there was."""
-        has_token = self.tokens(now_s) >= 1
-        if has_token:
-            self.charge(now_s, count)
-        return has_token
+        tokens = self.tokens(now_s)
+        if tokens < 1:
+            return False
+        self._tokens = tokens - count
+        self._updated_s = now_s
+        return True

@@ -131,13 +131,15 @@ class SandboxAccess:
         Raises:
             PrismError: As `execs` and `CallKind.admit`.
         """
-        find = partial(self._find_ready, start.sandbox)
-        execs = find().execs
+        handle = self._find_ready(start.sandbox)
+        execs = handle.execs
         if execs.has_request(start):
             return contextlib.nullcontext()
-        wait_max_s = start.timeout.ToNanoseconds() / 1e9 or math.inf
         try:
-            scope = await self._commands.admit(find, context, wait_max_s)
+            if (scope := self._commands.admit_if_free(handle)) is None:
+                find = partial(self._find_ready, start.sandbox)
+                wait_max_s = start.timeout.ToNanoseconds() / 1e9 or math.inf
+                scope = await self._commands.admit(find, context, wait_max_s)
         except QueueFullError:
             if execs.has_request(start):  # an earlier copy has got a place during the wait
                 return contextlib.nullcontext()
@@ -145,10 +147,12 @@ class SandboxAccess:
         except SandboxGoneError:
             self._refuse_saved(start.sandbox)
             raise
-        with contextlib.ExitStack() as held:
-            held.enter_context(scope)
-            held.enter_context(scope.handle.execs.starting(start))
-            return held.pop_all()
+        try:
+            scope.enter_context(scope.handle.execs.starting(start))
+        except BaseException:
+            scope.close()
+            raise
+        return scope
 
     def count_command(self, handle: SandboxHandle, has_place: bool) -> None:
         """Take or free the place of a running exec."""

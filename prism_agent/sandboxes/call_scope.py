@@ -42,16 +42,23 @@ class CallScope:
 
     def __init__(self, handle: SandboxHandle, places: Places, *, is_use: bool) -> None:
         self.handle = handle
-        with contextlib.ExitStack() as held:
-            held.callback(places.release, handle.record.wanted.project, handle.record.sandbox_id)
+        self._held = contextlib.ExitStack()
+        self._held.callback(places.release, handle.record.wanted.project, handle.record.sandbox_id)
+        try:
             if is_use:
-                held.enter_context(handle.execs.activity.in_use())
-            self._held = held.pop_all()
+                self._held.enter_context(handle.execs.activity.in_use())
+        except BaseException:
+            self.close()
+            raise
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
+        self._held.close()
+
+    def close(self) -> None:
+        """Free the place, unless it was handed over."""
         self._held.close()
 
     def enter_context(self, context: contextlib.AbstractContextManager[_Entered]) -> _Entered:
@@ -85,9 +92,14 @@ class CallKind:
 
     def admit_now(self, handle: SandboxHandle) -> CallScope:
         """Admit a call that must not wait. Raises a QueueFullError if no place is free."""
-        owner = handle.record.wanted.project, handle.record.sandbox_id
-        if not self.places.take(*owner):
-            raise self.places.refusal(*owner)
+        if (scope := self.admit_if_free(handle)) is None:
+            raise self.places.refusal(handle.record.wanted.project, handle.record.sandbox_id)
+        return scope
+
+    def admit_if_free(self, handle: SandboxHandle) -> CallScope | None:
+        """Admit a call if a place is free, and otherwise return None."""
+        if not self.places.take(handle.record.wanted.project, handle.record.sandbox_id):
+            return None
         return CallScope(handle, self.places, is_use=self._is_use)
 
     async def admit(
@@ -109,9 +121,11 @@ class CallKind:
             SandboxGoneError: The sandbox has ended its calls during the wait.
         """
         handle = find()
-        owner = handle.record.wanted.project, handle.record.sandbox_id
-        if context is None or not self.places.used.find_shortage(*owner):
+        if context is None:
             return self.admit_now(handle)
+        if (scope := self.admit_if_free(handle)) is not None:
+            return scope
+        owner = handle.record.wanted.project, handle.record.sandbox_id
         left_s = context.time_remaining()
         timeout_s = None if left_s is None else left_s * _WAIT_SHARE
         request_bytes = cast("ServerCall", context).request_bytes

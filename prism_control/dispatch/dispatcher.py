@@ -49,6 +49,7 @@ from prism_control.state.events import (
     MoveChanged,
     NodeRemoved,
     RegistryLoginsChanged,
+    SandboxChanged,
     SecretChanged,
     VolumeRemoved,
 )
@@ -129,6 +130,9 @@ class Dispatcher:
                 session.schedule_send(now_s + max(number - _AGENTS_AT_ONCE, 0) / _AGENTS_PER_S)
                 if session.agent.has_prompt_start:
                     session.prompt.notify()
+        # Nearly all events are changes of sandboxes, which the rest does not concern.
+        if not (events := [each for each in events if type(each) is not SandboxChanged]):
+            return
         new_logins = {each.project for each in events if isinstance(each, RegistryLoginsChanged)}
         if new_logins:
             for session in self._sessions.values():

@@ -89,7 +89,7 @@ class OpenCounts:
     ) -> str | None:
         """Return where `number` more would exceed the limit, as a phrase; None if they fit."""
         limit = limit or self.limit
-        if self.sandboxes[sandbox_id] + number > limit.sandbox_max:
+        if self.sandboxes.get(sandbox_id, 0) + number > limit.sandbox_max:
             return "in this sandbox"
         if self.total + number > limit.node_max:
             return "on this node"
