@@ -6,6 +6,7 @@
 #include <poll.h>
 #include <sys/ioctl.h>
 #include <sys/param.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "epoll.h"
@@ -18,8 +19,21 @@
 #define ALLOCATE_BYTES_MAX (128 * 1024)
 /* The size of a read if the kernel counts no output. A terminal can have some nevertheless. */
 #define PROBE_BYTES 256
+/* A trickle is this many reads of one pipe in a row, each below this size, and each within this
+ * time after the last. No client answers so fast, so a dialogue is no trickle. */
+#define TRICKLE_READS 8
+#define TRICKLE_BYTES 256
+#define TRICKLE_GAP_NS 100000
+/* The time for which the pipe then gathers output. */
+#define GATHER_NS 1000000
 
 static char read_buffer[READ_BYTES];
+/* The pipe and the time of the last read, and how many reads of a trickle have led up to it. */
+static struct {
+    const struct output_pipe *pipe;
+    uint64_t time_ns;
+    unsigned reads;
+} trickle;
 
 /* ── ring files ───────────────────────────────────────────────────────────────────────────── */
 
@@ -208,6 +222,24 @@ static bool end_output(struct exec *exec, struct output_pipe *pipe)
     return false;
 }
 
+static void count_read(const struct output_pipe *pipe, size_t bytes)
+{
+    uint64_t now = now_ns(CLOCK_MONOTONIC);
+    bool continues = pipe == trickle.pipe && now - trickle.time_ns < TRICKLE_GAP_NS;
+    trickle.reads = continues && bytes < TRICKLE_BYTES ? trickle.reads + 1 : 0;
+    trickle.pipe = pipe;
+    trickle.time_ns = now;
+}
+
+void gather_output(bool has_other_work)
+{
+    if (trickle.reads < TRICKLE_READS && !has_other_work)
+        return;
+    trickle.reads = 0;
+    if (!has_other_work)
+        nanosleep(&(struct timespec){0, GATHER_NS}, NULL);
+}
+
 bool copy_output(struct exec *exec, int stream)
 {
     struct output_pipe *pipe = &exec->pipes[stream];
@@ -245,6 +277,7 @@ bool copy_output(struct exec *exec, int stream)
         return false;
     }
     rate_consume((size_t)got);
+    count_read(pipe, (size_t)got);
     pipe->pending -= pipe->pending < got ? pipe->pending : got;
     check_drained(exec);
     return true;

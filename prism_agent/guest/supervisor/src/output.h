@@ -18,6 +18,9 @@ bool append_output(struct exec *exec, int stream, const char *data, size_t bytes
 /* Read from the pipe once, and append the data to the ring. Returns false if nothing can be copied
  * now. */
 bool copy_output(struct exec *exec, int stream);
+/* Sleep for a moment if a program prints many short pieces. Otherwise each piece would wake this
+ * process, and become a record of its own. `has_other_work`: the last events were not all output. */
+void gather_output(bool has_other_work);
 /* Copy the output that was in the pipes when the process ended, as far as the limits allow. */
 void copy_pending_output(struct exec *exec);
 /* Resume copying after the window, a full disk or the rate limit has paused it. */

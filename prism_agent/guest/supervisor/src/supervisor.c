@@ -183,16 +183,20 @@ static void handle_signals(void)
 
 static void serve(void)
 {
+    bool has_other_work = false;
     for (;;) {
         struct epoll_event events[64];
         int timeout = run_timers();
         send_updates();
         if (in_machine)
             flush_channel();
+        gather_output(has_other_work);
+        has_other_work = false;
         bool lease_over = lease_left_ns() == 0;
         int count = epoll_wait(epoll_fd, events, 64, timeout);
         for (int i = 0; i < count; i++) {
             uint32_t source = (uint32_t)(events[i].data.u64 >> 32), index = (uint32_t)events[i].data.u64;
+            has_other_work |= source != SOURCE_OUTPUT;
             if (source == SOURCE_LISTENER)
                 accept_connection(listen_fd);
             else if (source == SOURCE_SIGNAL)
