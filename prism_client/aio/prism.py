@@ -12,6 +12,7 @@ from typing import Literal, cast
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
+from prism_client.aio.batches import BatchedIterator
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.cleanup import complete
 from prism_client.aio.composing.binds import ServiceBinds
@@ -433,13 +434,14 @@ class AsyncPrism(HintsMixin):
                 revision: watch again without one. Or the cluster has not answered for
                 `request_timeout`: watch again from the last event's revision.
         """
-        return follow(
+        batches = follow(
             self._connection,
             labels=check_texts("labels", labels),
             sandbox=check_text("sandbox", sandbox),
             all_projects=all_projects,
             revision=revision,
         )
+        return BatchedIterator(batches)
 
     async def regions(self) -> list[RegionInfo]:
         """Return the regions in order of their names; none if the cluster has joined no other."""

@@ -18,6 +18,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
+from prism_client.aio.batches import BatchedIterator
 from prism_client.errors import ClientError, IncompleteListError
 from prism_client.forks import check_not_forked
 
@@ -123,15 +124,17 @@ class EventLoop:
 
     def iterate(self, items: AsyncIterator[Result]) -> Iterator[Result]:
         """Yield the items of an asynchronous iterator."""
+        # A switch between the threads takes much longer than an item, so take whole batches.
+        source: AsyncIterator[Any] = items.batches if isinstance(items, BatchedIterator) else items
         try:
             while True:
                 try:
-                    item = self.run(items.__anext__())
+                    received = self.run(source.__anext__())
                 except StopAsyncIteration:
                     return
-                yield item
+                yield from (received,) if source is items else received
         finally:
-            close = getattr(items, "aclose", None)
+            close = getattr(source, "aclose", None)
             # The garbage collector can run this in the loop's thread. Then asyncio closes `items`.
             if close is not None and self._can_wait():
                 self.run(close())
