@@ -119,12 +119,16 @@ class StepOpener:
     async def get_earlier(
         self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None], report: OnProgress
     ) -> tuple[str, ...]:
-        """Get and return the layers for `Step.earlier`, which `hold` pins."""
+        """Get and return the layers for `Step.earlier`, which `hold` pins.
+
+        Their data is loaded only with `StepFiles.loads_all`.
+        """
         if (earlier := await self._find_snapshot(wanted.earlier)) is None:
             raise damaged("it needs a step of an earlier stream")
         for blob_id in earlier.blobs:
             hold(blob_id)
-        await self._snapshots.fetch_missing_chunks(earlier, report)
+        if wanted.loads_all:
+            await self._snapshots.fetch_missing_chunks(earlier, report)
         return earlier.blobs
 
     async def _find_snapshot(self, reference: str) -> Snapshot | None:

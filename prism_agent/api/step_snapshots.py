@@ -4,7 +4,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from cachetools import FIFOCache
 from msgspec.structs import replace
@@ -42,6 +42,13 @@ _REMEMBERED_MAX: Final = 256
 _EAGER_BYTES: Final = 1 * MIB
 
 
+class _Layers(NamedTuple):
+    """The layers with the files of a step, and its `StepCheckpoint.needs_earlier`."""
+
+    blobs: tuple[str, ...]
+    needs_earlier: bool
+
+
 class StepSnapshots:
     """The snapshots of steps on this node. Each node makes its own layers from the signed log.
 
@@ -67,8 +74,8 @@ class StepSnapshots:
         self._claims = Claims()
         #: By the name of a partial snapshot.
         self._sources: dict[str, StepSource] = {}
-        #: By the id of a log and a step: the layers with its files.
-        self._saved: FIFOCache[tuple[str, Entry], tuple[str, ...]] = FIFOCache(_REMEMBERED_MAX)
+        #: By the id of a log and a step.
+        self._saved: FIFOCache[tuple[str, Entry], _Layers] = FIFOCache(_REMEMBERED_MAX)
         store.layers.is_in_log = self._is_in_log
 
     async def make(
@@ -119,7 +126,7 @@ class StepSnapshots:
         snapshot = _describe(name, owner, image, saved)
         snapshot = replace(snapshot, spec=wanted.spec, image_object=image_object)
         source = self._new_source(snapshot)
-        source.location = Location(self._readers(wanted, replica), tables)
+        source.location = self._location(wanted, replica, step, tables)
         loader = self._layers.loader
         missing_bytes = sum(size for it, size in saved.layers if not loader.has_all([it]))
         if wanted.loads_all or missing_bytes <= _EAGER_BYTES:
@@ -136,8 +143,8 @@ class StepSnapshots:
         # The layers of an earlier step are reused, so the cost depends on the changes since then.
         kept = {it.blobs for it in self._store.all() if it.is_partial}
         earlier = filter(None, (self._saved.get((step.log.id, it)) for it in reversed(step.steps)))
-        usable = (it for it in earlier if it in kept or self._layers.loader.has_all(it))
-        lower = next(usable, step.checkpoint.layers)
+        usable = (it for it, _ in earlier if it in kept or self._layers.loader.has_all(it))
+        lower = next(usable, step.earlier or step.checkpoint.layers)
         for blob_id in lower:
             lease.hold(blob_id)
         trees = self.opener.trees
@@ -151,11 +158,13 @@ class StepSnapshots:
             for each in step.steps:
                 self._saved.pop((step.log.id, each), None)
             raise
-        self._saved[step.log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
+        blobs = tuple(blob_id for blob_id, _ in saved.layers)
+        self._saved[step.log.id, step.steps[-1]] = _Layers(blobs, step.checkpoint.needs_earlier)
         return saved, tables
 
     def _is_in_log(self, blobs: Sequence[str], log_id: str) -> bool:
-        if not any(key[0] == log_id and it == blobs for key, it in self._saved.items()):
+        own = (it for key, it in self._saved.items() if key[0] == log_id)
+        if not any(it.blobs == blobs and not it.needs_earlier for it in own):
             return False
         log = self._logs.open(steps_pb2.Log(id=log_id, key=self._logs.public_key))
         return isinstance(log, LogWriter) and not log.lost_before
@@ -167,7 +176,8 @@ class StepSnapshots:
         return self._sources.setdefault(snapshot.name, self._new_source(snapshot))
 
     def _new_source(self, snapshot: Snapshot) -> StepSource:
-        source = StepSource(self._layers.chunks, self._claims, partial(self._locate, snapshot))
+        locate = partial(self._locate, snapshot)
+        source = StepSource(self._layers.chunks, self._claims, locate, snapshot.reference)
         source.is_in_use = partial(self._is_in_use, snapshot)
         return source
 
@@ -185,22 +195,30 @@ class StepSnapshots:
             if not self._is_partial(name):
                 del self._sources[name]
 
-    def _locate(self, snapshot: Snapshot) -> Location:
-        wanted = steps_pb2.StepFiles.FromString(self._ask_leader(snapshot.reference).step)
+    def _locate(self, snapshot: Snapshot, reference: str) -> Location:
+        """Find the chunks of a snapshot in the log of a step: its own, or one that it builds on."""
+        wanted = steps_pb2.StepFiles.FromString(self._ask_leader(reference).step)
         errors: list[PrismError | OSError] = []
         for replica in (wanted.log, *wanted.other_logs):
             try:
                 step, _ = _read_step(self._logs.reader(replica), replica, wanted)
                 runner = JobRunner(snapshot.owner)
                 tables = runner.call(StepTrees.locate, self.opener.trees, step, snapshot.blobs)
-                return Location(self._readers(wanted, replica), tables)
+                return self._location(wanted, replica, step, tables)
             except (PrismError, OSError) as error:
                 errors.append(error)
         raise _choose_error(errors)
 
-    def _readers(self, wanted: steps_pb2.StepFiles, first: steps_pb2.Log) -> list[LogReader]:
+    def _location(
+        self,
+        wanted: steps_pb2.StepFiles,
+        first: steps_pb2.Log,
+        step: Step,
+        tables: dict[str, bytes],
+    ) -> Location:
         others = (it for it in (wanted.log, *wanted.other_logs) if it != first)
-        return [*map(self._logs.reader, (first, *others))]
+        earlier = wanted.earlier if step.checkpoint.needs_earlier else ""
+        return Location([*map(self._logs.reader, (first, *others))], tables, earlier)
 
 
 @contextlib.contextmanager

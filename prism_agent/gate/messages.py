@@ -66,6 +66,11 @@ def describe(loss: Loss) -> str:
         sentences.append(f"These objects in memory are gone: {_quote(loss.memory_files)}")
     if loss.is_privileged:
         sentences.append("Changes to its kernel, such as mounts, are gone")
+    if loss.has_containers:
+        sentences.append(
+            "The images, containers and volumes of Docker or Podman inside it are gone: "
+            "all that was in /var/lib/docker, /var/lib/containerd and /var/lib/containers"
+        )
     return ". ".join(sentences)
 
 

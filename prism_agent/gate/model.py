@@ -103,6 +103,8 @@ class Loss(Struct, frozen=True, omit_defaults=True):
     has_start_command: bool = False
     #: Whether commands could change the sandbox's own kernel, which nobody can check.
     is_privileged: bool = False
+    #: Whether a container engine in a virtual machine has stored data, which no step has.
+    has_containers: bool = False
 
     def __bool__(self) -> bool:
         return self != Loss()
@@ -117,6 +119,7 @@ class Loss(Struct, frozen=True, omit_defaults=True):
             has_connections=self.has_connections or other.has_connections,
             has_start_command=self.has_start_command or other.has_start_command,
             is_privileged=self.is_privileged or other.is_privileged,
+            has_containers=self.has_containers or other.has_containers,
         )
 
     def has_call(self, key: int) -> bool:

@@ -114,6 +114,13 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
         """The objects that it keeps."""
         return (self.base, *self.pins) if self.base else self.pins
 
+    def steps_below(self, stream: Stream) -> list[tuple[Stream, int]]:
+        """Return the earlier steps whose data a stream does not repeat, the latest first."""
+        if (number := stream.earlier_step) is None:
+            return []
+        earlier = next(it for it in self.streams if it.may_have(number))
+        return [(earlier, number), *self.steps_below(earlier)]
+
     @property
     def end_ms(self) -> int:
         """When its sandbox was deleted, if `expire_ms` is set."""
@@ -142,6 +149,8 @@ class ResumeHistory(Struct, frozen=True, array_like=True, gc=False, tag=138):
         pin: The snapshot of that step. Empty means that no step has files.
         calls: The new `Recovery.calls`. None if its last node has recorded nothing.
         skipped: How many numbers after the last step may have been answered.
+        is_replicated: Each log with data of the step is in an object store, or two nodes have just
+            shown that they have that data.
     """
 
     sandbox_id: str
@@ -151,6 +160,7 @@ class ResumeHistory(Struct, frozen=True, array_like=True, gc=False, tag=138):
     pin: str = ""
     skipped: int = 0
     calls: bytes | None = None
+    is_replicated: bool = False
 
 
 class DelayHistory(Struct, frozen=True, array_like=True, gc=False, tag=139):
@@ -247,8 +257,16 @@ class HistoryTable:
         if row.spec.volumes or row.spec.private or row.spec.gang:
             return False  # its place matters to others
         # After a move, the last stream is empty, and an earlier one has the last step.
-        streams = (it for it in self.rows[row.id].streams if it.placed_epoch == row.placed_epoch)
-        return all(self._outlives(self.logs.rows[it.log_id], row.node_id) for it in streams)
+        history = self.rows[row.id]
+        streams = [it for it in history.streams if it.placed_epoch == row.placed_epoch]
+        logs = [self.logs.rows[it.log_id] for it in streams]
+        logs += (log for it in streams for log in self.logs_below(history, it))
+        return all(self._outlives(it, row.node_id) for it in logs)
+
+    def logs_below(self, history: HistoryRow, stream: Stream) -> list[LogRow]:
+        """Return the logs of `HistoryRow.steps_below`."""
+        logs = (self.logs.find(it.log_id) for it, _ in history.steps_below(stream))
+        return [*filter(None, logs)]
 
     def _outlives(self, log: LogRow, node_id: str) -> bool:
         """Return whether the steps of a log can be restored without a node."""

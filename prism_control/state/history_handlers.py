@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_contract.image_names import SNAPSHOT
+from prism_control.state.commands import DETACHES_VERSION
 from prism_control.state.histories import DelayHistory, ResumeHistory
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import (
@@ -28,7 +29,7 @@ from prism_control.state.tables import Tables
 from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
-#: A reader of a step must load all snapshots on which it builds. After so many, a log repeats them.
+#: A reader of a step must make all snapshots on which it builds. After so many, a log repeats them.
 _SNAPSHOT_CHAIN_MAX: Final = 4
 #: The reason of a sandbox that waits for a replica of its history.
 HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
@@ -86,7 +87,7 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     next_step = max((it.last_step + 1 for it in streams if it.last_step is not None), default=0)
     if snapshot is not None and command.step >= next_step:
         return Refused(RefusalKind.WRONG_STATE, "a node has named a step after the last one")
-    if snapshot is not None and _may_build_on(tables, snapshot):
+    if snapshot is not None and _may_build_on(tables, snapshot, command):
         streams = *streams[:-1], replace(streams[-1], earlier_step=command.step)
     tables.histories.put(replace(history, streams=streams), tables.now_ms)
     remove_step_names(tables, history.owner, {row.id: next_step})
@@ -102,15 +103,15 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     return Applied()
 
 
-def _may_build_on(tables: Tables, step: SavedRow) -> bool:
-    """Return whether later steps may need the data of a step instead of repeating it.
-
-    Without an object store, that data has only one copy after the loss of a node.
-    """
+def _may_build_on(tables: Tables, step: SavedRow, command: ResumeHistory) -> bool:
+    """Return whether later steps may need the data of a step instead of repeating it."""
     log = tables.histories.logs.find(step.log_id)
-    if log is None or log.is_damaged or not log.in_sync.store:
+    if log is None or log.is_damaged:
         return False
-    return len(tables.catalogue.bases_of(step)) < _SNAPSHOT_CHAIN_MAX
+    is_replicated = command.is_replicated
+    if tables.command_version < DETACHES_VERSION:
+        is_replicated = bool(log.in_sync.store)
+    return is_replicated and len(tables.catalogue.bases_of(step)) < _SNAPSHOT_CHAIN_MAX
 
 
 def delay(tables: Tables, command: DelayHistory) -> Applied:

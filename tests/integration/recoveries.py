@@ -38,7 +38,7 @@ writer._LEAVE_WAIT_S = 1.0
 
 
 class HistoryLab(Cluster):
-    """Nodes one, two and three, or fewer, with short times and with the switches of `_SWITCHES`.
+    """Nodes one to four, or fewer, with short times and with the switches of `_SWITCHES`.
 
     Args:
         directory: For data and logs.
@@ -63,7 +63,7 @@ class HistoryLab(Cluster):
         super().__init__(
             directory,
             prelude=short_lease(lease_s) + control_prelude,
-            agents=("one", "two", "three")[:nodes],
+            agents=("one", "two", "three", "four")[:nodes],
             agent_flags=(*flags, *store_flags(store)),
             agent_prelude=QUICK_RETRIES + _SWITCHES + prelude,
         )

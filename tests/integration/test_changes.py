@@ -11,8 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncSandbox, PrismError, SubmissionError, WrongStateError
+from prism_client import (
+    AsyncSandbox,
+    PrismError,
+    SandboxRestoredError,
+    SubmissionError,
+    WrongStateError,
+)
 from tests import needs
+from tests.integration.recoveries import remove_node
 from tests.integration.saved_machines import IMAGE, WAIT_S, import_image
 from tests.rigs.agent.process import VM_ACCELERATOR
 from tests.rigs.agent.vm import WITHOUT_TEST
@@ -131,6 +138,8 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     await sh(sandbox, "echo 2 >> /a")
     drain = f"node drain {node} --deadline 1s --wait --request-timeout {WAIT_S:.0f}s"
     await asyncio.to_thread(nodes.run, drain)
+    with pytest.raises(SandboxRestoredError, match="/var/lib/docker"):
+        await sh(sandbox, "echo 3 >> /a")
     await sh(sandbox, "echo 3 >> /a")
     assert (await sandbox.diff()).added == ["/a", "/busy", "/done"]
     await sandbox.pause(to_disk=True)
@@ -138,8 +147,25 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     await until_result(sandbox.history, lambda found: found[-1].kind == "end")
     steps = await sandbox.history()
     assert [each.gap for each in steps if each.gap] == []
-    assert [each.kind for each in steps[-4:]] == ["end", "start", "command", "end"]
+    assert [each.kind for each in steps[-5:]] == ["end", "start", "notice", "command", "end"]
     assert await steps[-1].snapshot.files.read("/a") == "1\n2\n3\n"
+
+
+@needs.time_for_vms
+@pytest.mark.parametrize("has_containers", [False, True])
+async def test_a_stopped_machine_tells_if_it_has_lost_the_storage_of_docker_with_its_node(
+    nodes: Cluster, has_containers: bool
+) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore", memory="256Mi")
+    await sh(sandbox, "echo 1 > /a" + "; echo 1 > /var/lib/docker/layer" * has_containers)
+    node = (await sandbox.info()).node
+    await sandbox.stop()
+    await remove_node(nodes, node)
+    await sandbox.start()
+    if has_containers:
+        with pytest.raises(SandboxRestoredError, match="/var/lib/docker"):
+            await sh(sandbox, "true")
+    assert await sh(sandbox, "cat /a") == "1\n"
 
 
 @needs.time_for_vms

@@ -8,7 +8,8 @@ import pytest
 
 from prism_client import AsyncSandbox
 from tests import needs
-from tests.integration.recoveries import HistoryLab, held
+from tests.integration.recoveries import HistoryLab, has_recovered, held, remove_node
+from tests.integration.replication import replicated
 from tests.rigs.fakes.object_store import ObjectStore, run_object_store
 from tests.rigs.waiting import wait_for
 
@@ -17,6 +18,11 @@ pytestmark = needs.sandboxes
 _MIB = 1024 * 1024
 _FILL = "head -c 12M /dev/urandom | split -b 20K; head -c 12M /dev/urandom > big"
 _DIGEST = "cat * | sha1sum"
+#: For agents: while their directory has the file `mute-LOG`, they send no file of that log.
+_MUTE_ONE_LOG = """
+send_any = Sender._send
+Sender._send = lambda self, it: held(send_any, "mute-" + self._log.id)(self, it)
+"""
 
 
 async def large_step(lab: HistoryLab) -> tuple[AsyncSandbox, str, str, str]:
@@ -156,3 +162,64 @@ async def test_a_recovery_does_not_copy_what_the_store_has(tmp_path: Path, slack
             assert bucket.written_bytes - written_bytes < _MIB
             step = (await sandbox.history(first=moved.step))[0]
             assert (await step.diff()).added == ["/workspace/moved"]
+
+
+async def move(lab: HistoryLab, sandbox: AsyncSandbox, count: int) -> str:
+    """Drain the node of a sandbox for good, and return its next node."""
+    old = (await sandbox.info()).node
+    await asyncio.to_thread(lab.control.call, "DrainNode", node=old)
+    await has_recovered(lab, sandbox, count)
+    return (await sandbox.info()).node
+
+
+async def test_a_step_reads_the_data_of_earlier_logs_only_when_it_is_needed(
+    tmp_path: Path, store: ObjectStore | None
+) -> None:
+    async with HistoryLab(tmp_path, store, 60, nodes=3) as lab:
+        sandbox, _, _, _ = await large_step(lab)
+        await move(lab, sandbox, 1)
+        digest = (await sandbox.exec(f"echo 1 > a; rm xaa; ln xab link; {_DIGEST}")).stdout
+        node = await move(lab, sandbox, 2)
+        await sandbox.exec("echo 2 > /tmp/b", check=True)
+        assert chunk_bytes(lab, node) < 2 * _MIB
+        assert all(log_bytes(lab, it) < 25 * _MIB for it in lab.agents)
+        await lab.agents[node].kill()
+        await lab.agents[node].start()
+        assert (await sandbox.exec(_DIGEST)).stdout == digest
+        for name in lab.agents:
+            lab.switch(name, "deaf").unlink()
+
+
+async def test_a_recovery_repeats_the_data_that_only_one_node_has(
+    tmp_path: Path, slack: int
+) -> None:
+    async with HistoryLab(tmp_path, None, 5 * slack, nodes=3) as lab:
+        sandbox, first, _, digest = await large_step(lab)
+        (peer,) = set(lab.holders()) - {first}
+        lab.switch(peer, "mute").touch()  # so the old log gets no new replica
+        with lab.only(node := lab.other(first, peer)):
+            await lab.lose(first)
+            await has_recovered(lab, sandbox, 1)
+        lab.switch(node, "deaf").unlink()
+        assert (await sandbox.exec(f"touch a; {_DIGEST}")).stdout == digest
+        assert log_bytes(lab, peer) > 45 * _MIB
+
+
+async def test_a_write_waits_until_the_earlier_log_has_a_second_copy_again(tmp_path: Path) -> None:
+    async with HistoryLab(tmp_path, None, 60, nodes=4, prelude=_MUTE_ONE_LOG) as lab:
+        lab.control.call("CordonNode", node="four")
+        sandbox, first, _, digest = await large_step(lab)
+        (earlier,) = lab.switch(first, "steps").glob("log-*")
+        node = await move(lab, sandbox, 1)
+        await remove_node(lab, first)
+        await replicated(lab.prism, sandbox)
+        (mute := lab.switch(node, f"mute-{earlier.name}")).touch()
+        lab.control.call("UncordonNode", node="four")
+        await remove_node(lab, lab.other(first, node))
+        wait_for("the new log has its replica again", lambda: "four" in lab.holders())
+        write = await held(sandbox.exec("echo 1 > /a"), 3)
+        mute.unlink()
+        await write
+        await remove_node(lab, node)
+        lab.switch("four", "deaf").unlink()
+        assert (await sandbox.exec(f"cat /a; {_DIGEST}")).stdout == f"1\n{digest}"

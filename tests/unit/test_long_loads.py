@@ -161,8 +161,8 @@ async def test_a_step_is_not_tried_again_if_its_base_has_no_replica_left(
             raise RemoteError(to_status(error)) from None
 
     monkeypatch.setattr(steps, "ask_readers", ask_agent)
-    history = Mock(id="sb-1", owner="", base=base.reference)
-    step = steps.Step(history, Mock(earlier_step=None), Mock(writer=""), 1)
+    history = Mock(id="sb-1", owner="", base=base.reference, steps_below=lambda _: [])
+    step = steps.Step(history, Mock(), Mock(writer=""), 1)
     with pytest.raises(PrismError, match="snapshot task") as raised:
         await steps.make_snapshot(leader.api, step, Mock(), None)
     assert raised.value.retry == retry
@@ -173,7 +173,8 @@ async def test_a_recovery_does_not_use_a_step_that_another_node_describes_during
 ) -> None:
     leader = Leader()
     leader.run(register("n1"), register("n2"))
-    step = steps.Step(Mock(id="sb-1", owner=""), Mock(earlier_step=None), Mock(writer=""), 1)
+    history = Mock(id="sb-1", owner="", steps_below=lambda _: [])
+    step = steps.Step(history, Mock(), Mock(writer=""), 1)
     makers = iter(("n2", "n1"))
     save = AsyncMock(side_effect=lambda *_: leader.save(step.name, node_id=next(makers)))
     monkeypatch.setattr(steps, "ask_readers", save)

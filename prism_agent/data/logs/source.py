@@ -35,10 +35,12 @@ class Location(NamedTuple):
     Attributes:
         logs: The replicas of its log, the best first.
         tables: By the id of each of its layers: the argument of `place_in_table`.
+        earlier: The reference of the step whose log has the chunks without a place, if any.
     """
 
     logs: Sequence[LogReader]
     tables: Mapping[str, bytes]
+    earlier: str = ""
 
 
 class Claims:
@@ -70,7 +72,8 @@ class StepSource:
     Args:
         chunks: The chunks of this node.
         claims: The same for all sources of this node.
-        locate: Asks the leader. Blocks, and raises a PrismError or an OSError.
+        locate: Asks the leader about a reference. Blocks, and raises a PrismError or an OSError.
+        reference: The snapshot of the step.
     """
 
     name = "its history"
@@ -78,17 +81,26 @@ class StepSource:
     is_sequential = False
     has_failed = False
 
-    def __init__(self, chunks: ChunkStore, claims: Claims, locate: Callable[[], Location]) -> None:
+    def __init__(
+        self, chunks: ChunkStore, claims: Claims, locate: Callable[[str], Location], reference: str
+    ) -> None:
         self._chunks = chunks
         self._claims = claims
         self._locate = locate
+        self._reference = reference
         self._outage = Outage(_OUTAGE_S)
-        #: The monotonic time when a read last met an outage.
-        self.outage_s = -math.inf
+        self._outage_s = -math.inf
+        #: By `Location.earlier`.
+        self._earlier: dict[str, StepSource] = {}
         #: None after a restart of the agent.
         self.location: Location | None = None
         #: Returns whether sandboxes use the step, so that a read should outlast an outage.
         self.is_in_use: Callable[[], bool] = lambda: False
+
+    @property
+    def outage_s(self) -> float:
+        """The monotonic time when a read last met an outage."""
+        return max((self._outage_s, *(it.outage_s for it in self._earlier.copy().values())))
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
         """Raise a SourceError, because a log has only the data of files."""
@@ -98,13 +110,25 @@ class StepSource:
         self, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, None]:
         """Yield the given chunks, and some of their neighbours in the log."""
+        yield from self._read_own(blob, numbers)
+        if (location := self.location) is None or not location.earlier:
+            return
+        table = location.tables.get(blob.id, b"")
+        if rest := [it for it in numbers if place_in_table(table, it) is None]:
+            earlier = StepSource(self._chunks, self._claims, self._locate, location.earlier)
+            earlier.is_in_use = self.is_in_use
+            yield from self._earlier.setdefault(location.earlier, earlier).read(blob, rest)
+
+    def _read_own(
+        self, blob: Blob, numbers: Sequence[int]
+    ) -> Generator[tuple[int, bytes, int], None, None]:
         must_locate = self.location is None
         while True:
             problem = None
             began_s = time.monotonic()
             try:
                 if must_locate:  # replicas move, tickets expire, and logs are compacted
-                    self.location = self._locate()
+                    self.location = self._locate(self._reference)
             except (PrismError, OSError) as error:
                 problem = self._note(error)
             if (location := self.location) is not None:  # it may still be good without a leader
@@ -123,7 +147,7 @@ class StepSource:
 
     def _note(self, error: PrismError | OSError) -> str:
         if is_outage(error):
-            self.outage_s = time.monotonic()
+            self._outage_s = time.monotonic()
         return describe_error(error)
 
     def _read_any(
@@ -133,7 +157,7 @@ class StepSource:
         table = location.tables.get(blob.id, b"")
         wanted = {it: place for it in numbers if (place := place_in_table(table, it))}
         problem = None
-        for log in location.logs:
+        for log in location.logs if wanted else ():
             places = wanted if isinstance(log.replica, LocalReplica) else _read_ahead(table, wanted)
             try:
                 yield from self._read_from(log, blob, places)

@@ -240,7 +240,7 @@ class Step(NamedTuple):
     log: LogReader
     steps: Sequence[Entry]
     checkpoint: StepCheckpoint
-    #: With `StepCheckpoint.needs_earlier`: the complete layers of that step on this node.
+    #: With `StepCheckpoint.needs_earlier`: the layers of that step, which can lack their data.
     earlier: tuple[str, ...] = ()
 
 
@@ -314,7 +314,7 @@ class StepTrees:
         """
         files = self.files(step)
         saved = self.levels.save_tree(
-            files.tree, lower, (step.checkpoint.layers, step.earlier), files.places, layer.hold
+            files.tree, lower, step.checkpoint.layers, step.earlier, files.places, layer.hold
         )
         return saved, self._tables(files, [blob_id for blob_id, _ in saved.layers])
 

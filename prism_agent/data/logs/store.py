@@ -122,6 +122,8 @@ class _OpenLog:
         order = self.order
         if order is None or not order.is_source or order.epoch < epoch or self.is_opening:
             return False
+        if order.holds_answers:
+            return False
         is_sent = all(it.segments >= segments and not it.is_listing for it in self.required)
         return is_sent and len(self.log.sizes) >= segments
 
@@ -404,6 +406,7 @@ class LogStore:
             if each.order is not None and (new := by_id.get(each.log.id)) is not None:
                 # The senders can go on with these. They read the order that they began with.
                 each.order.secret = new.secret
+                each.order.holds_answers = new.holds_answers
                 each.order.log.size_bytes_min = new.log.size_bytes_min
             if each.order is not None and each.order != by_id.get(each.log.id):
                 each.cancel_order()

@@ -55,11 +55,13 @@ class Changes(NamedTuple):
         record: Its record, without a message.
         added_bytes: Size of its new chunks in the log.
         is_cut: As `DiskReader.is_cut`.
+        has_containers: As `DiskReader.has_containers`; None if the disk was not read.
     """
 
     record: StepRecord = StepRecord()
     added_bytes: int = 0
     is_cut: bool = False
+    has_containers: bool | None = None
 
 
 class TrackerState(NamedTuple):
@@ -125,6 +127,11 @@ class FileTracker:
     def is_cut(self) -> bool:
         """As `DiskReader.is_cut`."""
         return self._reader is not None and self._reader.is_cut
+
+    @property
+    def has_containers(self) -> bool:
+        """As `DiskReader.has_containers`."""
+        return self._reader is not None and self._reader.has_containers
 
     def dump(self) -> TrackerState | None:
         """Return its state; None if it has stored no files."""

@@ -51,6 +51,8 @@ _TARGET_BYTES_MAX: Final = 4095
 _ATTRIBUTES_BYTES_MAX: Final = 16_384
 #: XATTR_NAME_MAX of the kernel.
 _ATTRIBUTE_NAME_BYTES_MAX: Final = 255
+#: The directories that `mount_storage` in `guest/supervisor/src/vm/linux.c` makes on the disk.
+_ENGINE_DIRECTORIES: Final = ("storage-containerd", "storage-containers", "storage-docker")
 
 
 class ChangesRefusedError(WrongStateError):
@@ -111,6 +113,21 @@ class GuestDisk(OpenDisk):
         self._guest = guest
         self._size_bytes = size_bytes
         self._may_omit = may_omit
+
+    def has_containers(self) -> bool:
+        """Return whether a container engine has data on the disk, which no scan lists."""
+        return any(map(self._has_entries, _ENGINE_DIRECTORIES))
+
+    def _has_entries(self, name: str) -> bool:
+        guest = self._guest
+        try:
+            directory = guest.open(name, os.O_RDONLY | os.O_DIRECTORY, dir_fd=self.top)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        with guest.scandir(directory) as entries:
+            first = next(entries, None)
+        guest.close(directory)
+        return first is not None
 
     def time_ns(self, clock: int = time.CLOCK_REALTIME) -> int:
         """Read a clock of the guest."""

@@ -182,14 +182,24 @@ class Levels:
         self,
         tree: Tree,
         lower: Sequence[str],
-        others: Sequence[Sequence[str]],
+        base: Sequence[str],
+        partial: Sequence[str],
         in_log: Container[bytes],
         hold: Callable[[str], None],
     ) -> Saved:
-        """Store files as layers; see `saving.save_tree`. `others` has stacks of layers."""
+        """Store files as layers; see `saving.save_tree`.
+
+        Its `others` are two stacks of layers: `base` is complete, and `partial` can lack chunks.
+        """
         earlier = self.each(lower)
-        complete = [level for blobs in others for level in self.each(blobs)]
-        levels = save_tree(self.chunks, tree, earlier, complete, in_log, hold)
+        others = [*self.each(base), *self.each(partial)]
+        lacking = set[str]()
+        for level in reversed(others):  # a chunk is taken from the first layer that lists it
+            lacking.difference_update(level.chunks)
+            if level.blob not in base:
+                blob = self.chunks.open(level.blob)
+                lacking.update(map(blob.index.name, blob.missing()))
+        levels = save_tree(self.chunks, tree, earlier, others, in_log, hold, lacking)
         self._cache_all(levels)
         return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)
 

@@ -258,6 +258,7 @@ def save_tree(
     others: Sequence[Level],
     in_log: Container[bytes],
     hold: Callable[[str], None],
+    lacking: Set[str] = frozenset(),
 ) -> list[Level]:
     """Store files as layers. Blocking. Nothing is synced.
 
@@ -265,9 +266,10 @@ def save_tree(
         chunks: Stores the layers.
         tree: The files, which may come from a hostile node.
         lower: The layers with earlier files of the same sandbox.
-        others: Complete layers that have some of the chunks.
+        others: Layers that list some of the chunks.
         in_log: The digests of the remaining chunks. The new layer lacks them until they are read.
         hold: Pins the new blob.
+        lacking: The names of the chunks that `others` lack. The new layer lacks them too.
 
     Raises:
         OSError: The files are invalid, or cannot be stored.
@@ -281,7 +283,7 @@ def save_tree(
         return levels
     sizes = {name: size for each in others for name, size in each.chunks.items()}
     files = (file for each in changes for file in each.directory.files.values())
-    later_names = set[str]()
+    later_names = {*lacking}
     for digest, size in {(it.chunk, it.chunk_bytes) for file in files for it in file.pieces}:
         if (name := digest.hex()) not in sizes and digest in in_log:
             sizes[name] = size
@@ -325,6 +327,8 @@ class DiskReader:
         self._is_current = False
         #: Approximate memory of the cached scan and its tree; 0 means that nothing was read yet.
         self.memory_bytes = 0
+        #: For steps: `OpenDisk.has_containers` at the last `reading`.
+        self.has_containers = False
 
     @property
     def fingerprint(self) -> Fingerprint | None:
@@ -386,6 +390,7 @@ class DiskReader:
                 merged = self._merged.updated(known, budget)
                 disk.check(tree := merged.tree(budget), self._tree)
                 self._tree = tree
+                self.has_containers = self._deduplicates and disk.has_containers()
             if self._deduplicates and not source.may_omit:  # a recovery makes a layer of this step
                 _check_layer_size(tree)
             yield with_image_links(tree, known, source.image, budget, self._image_links)

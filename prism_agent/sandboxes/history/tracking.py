@@ -36,6 +36,7 @@ class _Cache(NamedTuple):
     shared_bytes: int = 0
     shared_id: int = 0
     is_cut: bool = False
+    has_containers: bool = False
 
 
 class Tracking:
@@ -91,7 +92,7 @@ class Tracking:
             self._list_file = None
             added_bytes = self._sink.added_bytes
             self._sink.added_bytes = 0
-            return Changes(record, added_bytes, self.cache.is_cut), paths
+            return Changes(record, added_bytes, self.cache.is_cut, self.cache.has_containers), paths
 
         with self._lock, contextlib.ExitStack() as stack:
             stack.callback(self._sink.remove_drafts)
@@ -145,4 +146,5 @@ def _read(
     record, trees = tracker.read(source, access, checkpoint, progress.report)
     paths = list_changed_paths(image, spec, trees, tracker.is_cut) if trees else None
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)
-    return record, paths, _Cache(source.key, tracker.fingerprint, *memory, tracker.is_cut)
+    cache = _Cache(source.key, tracker.fingerprint, *memory, tracker.is_cut, tracker.has_containers)
+    return record, paths, cache

@@ -122,6 +122,8 @@ class LogKeeper:
         #: By the id of a node with logs to send: the loop time of the first call that it has not
         #: answered with the status of each log that it writes.
         self._unanswered: dict[str, float] = {}
+        #: The ids of the logs with `LogOrder.holds_answers`.
+        self._held = set[str]()
         self._checks = LogChecks()
         self._sequence = itertools.count()
         #: Makes the secrets of orders.
@@ -329,6 +331,7 @@ class LogKeeper:
             senders = log.in_sync.holders if log.behind else (log.writer,)
             if log.store and not (source or log.is_complete or any(map(machine.node, senders))):
                 self._start(log.id, partial(self._measure_orphan, log), _POLL_S)
+        self._held = self._find_held(planner)
         rooms = self._room_bytes({project_of_owner(logs.rows[it].owner) for it in logs.busy})
         self._unanswered = {
             key: it for key, it in self._unanswered.items() if key in orders and orders[key].sent
@@ -338,6 +341,14 @@ class LogKeeper:
                 self._delivered.pop(node_id, None)
             else:
                 self._deliver_if_due(node, each, rooms)
+
+    def _find_held(self, planner: LogPlanner) -> set[str]:
+        """Return the new value of `_held`. Without a fault, this reads no sandbox."""
+        nodes = [*self._api.machine().nodes()]
+        may_be_single = self._held or self._unchecked or self._api.memory.single_logs
+        if not (may_be_single or any(it.state is NodeState.SUSPECT for it in nodes)):
+            return set()
+        return {it for node in nodes for it in planner.held_logs(node.id, self._avoided)}
 
     def _remover_of(self, log: LogRow, place: str) -> str:
         """Return the id of the node that removes a replica now; empty if none does."""
@@ -361,7 +372,8 @@ class LogKeeper:
         # The room changes all the time. Nodes get it early only if it has doubled or halved.
         rough_room = {key: it.bit_length() for key, it in room.items()}
         checks = [self._checks.running.get(it.id) for it in orders.sent]
-        summary = node.incarnation, epochs, checks, rough_room
+        held = [it.id for it in orders.sent if it.id in self._held]
+        summary = node.incarnation, epochs, checks, rough_room, held
         delivered, until_s = self._delivered.get(node.id, (None, 0.0))
         is_awaited = any(it.joining for it in orders.sent) or not all(
             machine.histories.is_written(it.id) for it in written
@@ -427,6 +439,7 @@ class LogKeeper:
     def _order_to_send(self, log: LogRow, source: NodeRow) -> steps_pb2.LogOrder:
         order = self._order_to_keep(log)
         order.is_source = True
+        order.holds_answers = log.id in self._held
         order.log.owner = log.owner
         order.log.size_bytes_min = log.size_bytes
         if check := self._checks.running.get(log.id):

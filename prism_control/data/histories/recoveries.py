@@ -8,6 +8,7 @@ no replica can return, or if a check has found the data damaged in all of them.
 import asyncio
 import contextlib
 import math
+from collections.abc import Sequence
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -22,7 +23,9 @@ from prism_contract.rpc.status import RemoteError
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories.readers import (
     log_of,
+    readers_of,
     summarize_copied,
+    summarize_on,
     summarize_stored,
     unreachable,
 )
@@ -59,6 +62,8 @@ _FAILURES_BEFORE_REJECT: Final = 3
 _STALL_S: Final = 60.0
 #: How long a node may load data. The leader cannot check the progress that the node reports.
 _LOAD_MAX_S: Final = 3600.0
+#: How long holders may take to confirm a step. After that, the new stream repeats its data.
+_CONFIRM_S: Final = 5.0
 #: The beginning of the message of a sandbox whose recovery has met a fault.
 _WAITS: Final = "it waits for its history: "
 #: The reasons with which a node can fail to read a damaged log. They can have other causes too.
@@ -197,6 +202,10 @@ class Recoveries:
                 skipped = UNCOPIED_STEPS_MAX
             if history and summary.HasField("files_step"):
                 step = Step(history, stream, log_of(machine, stream).in_sync, summary.files_step)
+                below = step.below(machine)
+                if gone := next((it.log for it in below if not _can_return(machine, it.log)), None):
+                    text = f"it cannot be restored: {unreachable(machine, gone.in_sync).message}"
+                    return DelayHistory(row.id, row.epoch, text, is_final=True)
                 try:
                     saved = await self._prepare(step, machine.find_node(row.node_id))
                 except _BaseLostError as error:
@@ -210,6 +219,7 @@ class Recoveries:
                     pin=saved.reference,
                     skipped=skipped,
                     calls=calls,
+                    is_replicated=await self._are_replicated([step, *below]),
                 )
         if restores and not await self._has_first_files(row):
             text = "it cannot be restored: no step was replicated, and no node has its first files"
@@ -229,6 +239,32 @@ class Recoveries:
             raise _NewNodeError(
                 error.message, reason=error.reason, metadata={"retry": error.retry or "no"}
             ) from None
+
+    async def _are_replicated(self, steps: Sequence[Step]) -> bool:
+        """Return whether the logs of some steps would still have them after the loss of a node.
+
+        The state alone cannot tell: a lost writer may have sent its last step to only one holder,
+        and a READY holder may have just died.
+        """
+        machine = self._api.machine()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CONFIRM_S):
+                for step in steps:
+                    log = log_of(machine, step.stream).in_sync
+                    if log.is_damaged or not (log.store or await self._is_on_two_nodes(step, log)):
+                        return False
+                return True
+        return False
+
+    async def _is_on_two_nodes(self, step: Step, log: LogRow) -> bool:
+        count = 0
+        stream = replace(step.stream, last_step=step.number)
+        for node in readers_of(self._api.machine(), log):
+            with contextlib.suppress(PrismError):
+                (summary,) = (await summarize_on(self._api, node, log, [stream])).streams
+                if summary.HasField("files_step") and summary.files_step == step.number:
+                    count += 1
+        return count > 1
 
     async def _read(
         self, stream: Stream, calls: calls_pb2.Calls | None = None

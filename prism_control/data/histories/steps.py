@@ -89,6 +89,11 @@ class Step(NamedTuple):
         """The image of a registry that its stream has used, if any."""
         return [it for it in self.log.images if it.digest == self.stream.pulled]
 
+    def below(self, machine: Machine) -> list["Step"]:
+        """Return the earlier steps whose data its log does not repeat, the latest first."""
+        steps = self.history.steps_below(self.stream)
+        return [Step(self.history, it, log_of(machine, it), number) for it, number in steps]
+
     def needs(self, machine: Machine) -> list[SavedRow]:
         """Return the objects that a node may have to fetch to read the step's files."""
         pins = self.history.base, self.earlier, *self.history.pins, *(it.pin for it in self.pulled)
@@ -242,10 +247,8 @@ async def make_snapshot(
             return known
         with contextlib.suppress(NotFoundError):
             await commit(api, RemoveNames((known.reference,)), 128)
-    if (number := step.stream.earlier_step) is not None:
-        stream = next(it for it in step.history.streams if it.may_have(number))
-        earlier = Step(step.history, stream, log_of(machine, stream), number)
-        below = await make_snapshot(api, earlier, pulling, target, is_recovery=is_recovery)
+    if earlier := step.below(machine):
+        below = await make_snapshot(api, earlier[0], pulling, target, is_recovery=is_recovery)
         step = step._replace(earlier=below.reference)
 
     async def save(node: NodeRow) -> None:

@@ -25,7 +25,7 @@ def test_a_success_ends_an_outage() -> None:
 def test_a_read_waits_in_a_new_outage_although_none_has_succeeded_since_the_last() -> None:
     clock = Mock(now_s=0.0, monotonic=lambda: clock.now_s)
     clock.sleep = lambda pause_s: setattr(clock, "now_s", clock.now_s + pause_s)
-    step = source.StepSource(Mock(), source.Claims(), Mock(side_effect=ConnectionRefusedError))
+    step = source.StepSource(Mock(), source.Claims(), Mock(side_effect=ConnectionRefusedError), "")
     step.is_in_use = lambda: True
 
     def wait_s(began_s: float) -> float:

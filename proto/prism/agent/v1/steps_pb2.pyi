@@ -119,6 +119,7 @@ class LogOrder(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     CHECK_MS_FIELD_NUMBER: _builtins.int
     IS_CHECK_URGENT_FIELD_NUMBER: _builtins.int
+    HOLDS_ANSWERS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """Rises with each change of the log's replicas."""
     is_source: _builtins.bool
@@ -129,6 +130,8 @@ class LogOrder(_message.Message):
     """If not 0, the source reads and repairs all replicas. It is the time at which the check began."""
     is_check_urgent: _builtins.bool
     """Whether a drain waits for the check. Other checks read slowly."""
+    holds_answers: _builtins.bool
+    """Whether answers wait, because steps need data of an earlier log that is getting a new replica."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""
@@ -147,10 +150,11 @@ class LogOrder(_message.Message):
         secret: _builtins.bytes = ...,
         check_ms: _builtins.int = ...,
         is_check_urgent: _builtins.bool = ...,
+        holds_answers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_ms", b"check_ms", "epoch", b"epoch", "is_check_urgent", b"is_check_urgent", "is_source", b"is_source", "log", b"log", "secret", b"secret", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_ms", b"check_ms", "epoch", b"epoch", "holds_answers", b"holds_answers", "is_check_urgent", b"is_check_urgent", "is_source", b"is_source", "log", b"log", "secret", b"secret", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from prism_control.state.histories import DetachSandboxes, ResumeHistory
 from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState, is_asleep
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.nodes import SNAPSHOTS_LABEL
+from prism_control.state.objects import Kind
 from prism_control.state.results import Ok, Refused
 from tests.rigs.state_builders import MIB, Driver, create, register, report, reports, restored
 from tests.unit.control.state.histories import first_log, start
@@ -94,6 +95,47 @@ def test_a_disk_that_has_moved_stays_while_no_place_has_the_log_of_its_stop(stat
     state.run(BeginMove(MoveRow("m", "n1", "n3", ("s1",))), FinishMove("m"), LOSE)
     detach = DetachSandboxes("n3", ("s1",))
     state.run(detach)
+    assert state.sandbox().node_id == "n3"
+    state.run(register("n2"), detach)
+    assert not state.sandbox().node_id
+
+
+def wake_on_n3(state: Driver, *, is_replicated: bool) -> None:
+    """Let s1 recover from its step 5. Its first log is on n1 and n2, and its second on n3."""
+    (stream,) = state.machine.histories.rows["s1"].streams
+    step = state.save(
+        "snapshot://s1-step-5",
+        kind=Kind.STEP,
+        sandbox_id="s1",
+        stream=stream.id,
+        log_id=stream.log_id,
+    )
+    state.run(LOSE, register("n3", labels=((SNAPSHOTS_LABEL, ""),)))
+    state.place("s1", "n3")
+    ends = ((stream.id, 5),)
+    epoch = state.sandbox().epoch
+    state.run(ResumeHistory("s1", epoch, ends, 5, step.reference, is_replicated=is_replicated))
+
+
+@pytest.mark.parametrize(
+    ("version", "is_replicated", "earlier_step"),
+    [(2, True, None), (c.DETACHES_VERSION, False, None), (c.DETACHES_VERSION, True, 5)],
+)
+def test_a_stream_builds_only_on_a_step_with_two_copies(
+    version: int, is_replicated: bool, earlier_step: int | None
+) -> None:
+    state = running(version)
+    wake_on_n3(state, is_replicated=is_replicated)
+    assert state.machine.histories.rows["s1"].streams[-1].earlier_step == earlier_step
+
+
+def test_the_disk_stays_while_no_other_place_has_the_log_that_it_builds_on() -> None:
+    state = running()
+    state.run(register("n4"), c.CordonNode("n2", True))
+    wake_on_n3(state, is_replicated=True)
+    state.report(ObservedState.STOPPED, has_last_step=True)
+    detach = DetachSandboxes("n3", ("s1",))
+    state.run(c.LoseNode("n2", "i1", 0), detach)
     assert state.sandbox().node_id == "n3"
     state.run(register("n2"), detach)
     assert not state.sandbox().node_id
