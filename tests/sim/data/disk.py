@@ -303,6 +303,7 @@ class DiskReader:
     """Replaces `DiskReader`."""
 
     is_cut = False
+    has_containers = False
     memory_bytes = 1
 
     def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:
@@ -326,7 +327,13 @@ def read_level(chunks: Chunks, blob_id: str, lower: Tree) -> Level:
 
 
 def save_tree(
-    chunks: Chunks, tree: Tree, _: object, base: list[Level], in_log: Any, hold: Any
+    chunks: Chunks,
+    tree: Tree,
+    _: object,
+    base: list[Level],
+    in_log: Any,
+    hold: Any,
+    _lacking: object,
 ) -> list[Level]:
     """Make one layer of a step on top of its base snapshot, without the data."""
     base = [*{each.blob: each for each in base}.values()]
