@@ -2,8 +2,9 @@
 
 import random
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -14,7 +15,10 @@ from prism_agent.data.replicas.inventory import Inventory
 from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_contract.threads import run_in_thread
 from tests.unit.agent.data.snapshots.builders import open_store, snapshot
+
+_RUN_IN_THREAD = "prism_agent.data.snapshots.meter.run_in_thread"
 
 
 class Leader:
@@ -34,6 +38,12 @@ class Leader:
         for reference in report.gone:
             del self.objects[reference]
         self.objects |= {each.reference: each for each in report.inventory.listed}
+
+    def register(self) -> None:
+        """Lose a report with its session, and begin the next session."""
+        self._reported.report_now()
+        self._reported.changes()
+        self.objects = {it.reference: it for it in self._reported.current().inventory.listed}
 
 
 @pytest.mark.parametrize("objects_max", [4, 100])
@@ -71,7 +81,10 @@ async def test_the_reports_add_up_to_what_the_node_has(
             leader.images.records.return_value = [image] * choice.randrange(2)
         if number % 3:
             continue
-        leader.listen()
+        if number % 10 == 0:
+            leader.register()
+        else:
+            leader.listen()
         snapshots = store.table.by_name.values()
         lacks_image = not leader.images.records()
         expected = {
@@ -120,3 +133,45 @@ async def test_a_snapshot_and_its_removal_read_no_other_snapshot(
     assert leader.objects[saved.reference].is_only_size
     assert not store.layers.chunks.ids()
     assert reads.total() == 0
+
+
+async def test_a_snapshot_that_arrives_during_a_measurement_keeps_its_estimate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(tmp_path)
+    leader = Leader(store)
+    store.table.put(snapshot("first"))
+    late = msgspec.structs.replace(snapshot("late", 2), data_bytes=7)
+
+    async def add_meanwhile(work: Callable[[], object]) -> object:
+        store.table.put(late)
+        leader.listen()
+        return await run_in_thread(work)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(_RUN_IN_THREAD, add_meanwhile)
+        await leader.meter.measure()
+    leader.listen()
+    assert leader.objects[late.reference].size_bytes == 7
+    await leader.meter.measure()
+    leader.listen()
+    assert leader.objects[late.reference].size_bytes == 0  # it has no layers
+
+
+async def test_a_failed_measurement_is_repeated_without_a_further_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(tmp_path)
+    leader = Leader(store)
+    store.table.put(kept := snapshot("kept"))
+    store.table.put(removed := snapshot("removed", 2))
+    await leader.meter.measure()
+    store.table.remove(removed.name)
+    with monkeypatch.context() as patch:
+        patch.setattr(_RUN_IN_THREAD, AsyncMock(side_effect=OSError))
+        await leader.meter.measure()
+    leader.listen()
+    assert leader.objects[removed.reference].is_only_size
+    await leader.meter.measure()
+    leader.listen()
+    assert leader.objects.keys() == {kept.reference}
