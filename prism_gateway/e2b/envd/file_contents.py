@@ -1,8 +1,8 @@
 """Reads and writes the contents of files over HTTP."""
 
-import asyncio
 import json
 import posixpath
+import stat
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
@@ -46,8 +46,6 @@ _SMALL_BYTES_MAX: Final = 256 * KIB
 _BATCH_BYTES: Final = 2 * MIB
 #: What a file adds to a batch, beside its path and content: about the size of its headers.
 _ENTRY_BYTES: Final = 1 * KIB
-#: Concurrent writes of one request. More would only wait for each other on the node.
-_WRITES_MAX: Final = 8
 
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
@@ -143,15 +141,15 @@ async def _write_all(
         head, is_whole = await _read_small(content) if written else (b"", False)
         written.append(path)
         if is_whole:
+            batch.pop(path, None)  # a link can give a file a second name, so the order counts
             batch[path] = head
             batch_bytes += len(head) + len(path) + metadata_bytes + _ENTRY_BYTES
-        else:
-            batch.pop(path, None)  # the last file of a name counts
-            await _write(call, path, metadata, _chain(head, content))
-        if batch_bytes >= _BATCH_BYTES:
+        if batch_bytes >= _BATCH_BYTES or not is_whole:
             await _write_batch(call, metadata, new_files, batch)
             batch = {}
             batch_bytes = 0
+        if not is_whole:
+            await _write(call, path, metadata, _chain(head, content))
     await _write_batch(call, metadata, new_files, batch)
     return written
 
@@ -176,15 +174,9 @@ async def _chain(head: bytes, rest: AsyncIterator[bytes] | None = None) -> Async
 async def _write_batch(
     call: SandboxCall, metadata: Mapping[str, str], new_files: NewFiles, batch: Mapping[str, bytes]
 ) -> None:
-    async def write(path: str, old: pb.FileInfo | None) -> None:
-        await loop_turns.metered(_write(call, path, metadata, _chain(batch[path]), old))
-
-    others = list((await new_files.create(batch)).items())
-    for begin in range(0, len(others), _WRITES_MAX):
-        writes = (write(path, old) for path, old in others[begin : begin + _WRITES_MAX])
-        for outcome in await asyncio.gather(*writes, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+    # One after the other, because two paths can be names of the same file.
+    for path, old in (await new_files.create(batch)).items():
+        await _write(call, path, metadata, _chain(batch[path]), old)
 
 
 async def _resolve(call: SandboxCall, path: str, home: str = "") -> str:
@@ -202,8 +194,9 @@ async def _write(
 ) -> None:
     """Write a file with its missing parent directories. `old` is the file, if it is known."""
     owner = call.user or "root"
+    is_own = old is not None and old.owner == owner and bool(old.mode & stat.S_IWUSR)
     # Root can always write, and an existing file keeps its owner. A new one gets it afterwards.
-    as_root = (old is not None and old.owner == owner) or not await prepare_write(call, path)
+    as_root = is_own or not await prepare_write(call, path)
     first = pb.WriteFileRequest(
         path=path, user="" if as_root else call.user, attributes=_attributes(metadata)
     )

@@ -9,6 +9,7 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -307,6 +308,42 @@ def test_many_files_treat_links_and_old_files_as_single_writes_do(sandbox: E2BSa
     for name in ("old/real", "old/new/more/" + "x" * 256, "old/nul\0"):
         refused = write_files(sandbox, [*filler, (name, b"")])
         assert refused.status == write_files(sandbox, [(name, b"")]).status != 200
+
+
+def filler_in(directory: str) -> list[tuple[str, bytes]]:
+    return [(f"{directory}/new/{number}", b"") for number in range(10)]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [("link/a", b"1"), ("real/a", b"2")],
+        [("real/a", b"1"), ("link/a", b"2"), ("real/a", b"3")],
+        [("link/a", b"1"), ("real/a", b"2" * MIB)],
+        [("dangling", b"1"), ("target", b"2")],
+        [("old", b"1" * 200_000), ("twin", b"2")],
+        [("shared/a", b"1"), ("shared/below/b", b"2")],
+        [("x/" * 300 + "a", b"1")],
+        [("a", b"1"), ("a/b", b"2")],
+    ],
+    ids=["link", "repeat", "large", "dangling", "hard link", "setgid", "long", "conflict"],
+)
+def test_one_request_leaves_the_same_files_as_one_for_each_file(
+    sandbox: E2BSandbox, files: list[tuple[str, bytes]], tmp_path: Path
+) -> None:
+    single = f"{tmp_path.name}/single"
+    batch = f"{tmp_path.name}/batch"
+    prepare = "ln -s real link; ln -s target dangling; touch old; ln old twin; chmod g+s shared"
+    for top in (single, batch):
+        assert sandbox.run(f"mkdir -p {top}/real {top}/shared; cd {top}; {prepare}")[0] == 0
+
+    def named(top: str) -> list[tuple[str, bytes]]:
+        return [*filler_in(top), *((f"{top}/{name}", data) for name, data in files)]
+
+    statuses = [write_files(sandbox, [file]).status for file in named(single)]
+    assert write_files(sandbox, named(batch)).status == statuses[-1]
+    describe = "{ find . -printf '%p %y %m %u:%g\\n'; find . -type f -exec md5sum {} +; } | sort"
+    assert sandbox.run(f"cd {batch}; {describe}") == sandbox.run(f"cd {single}; {describe}")
 
 
 def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
