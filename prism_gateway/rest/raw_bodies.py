@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.rpc.chunks import Chunk
 from prism_gateway.responses import (
     Message,
     Receive,
@@ -84,9 +85,8 @@ async def upload(call: Call, receive: Receive, send: Send) -> None:
     try:
         async for chunk in read_upload(receive_in_time):
             for begin in range(0, len(chunk), CHUNK_BYTES_MAX):
-                part = call.route.new_request()
-                setattr(part, field, chunk[begin : begin + CHUNK_BYTES_MAX])
-                await stream.write(part)
+                data = memoryview(chunk)[begin : begin + CHUNK_BYTES_MAX]
+                await stream.write(Chunk(call.route.new_request(), field, data))
         response = await stream.finish()
     finally:
         stream.cancel()
