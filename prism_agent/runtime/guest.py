@@ -79,6 +79,8 @@ class ExecChannel(Protocol):
 
     #: The Unix socket at which the supervisor takes requests.
     socket: Path
+    #: Whether the pipe for stdin may get more than its default size.
+    may_enlarge_input: bool
 
     def on_connected(self, rings: Path) -> None:
         """Prepare for execs whose rings are in this directory. Called after each connect."""

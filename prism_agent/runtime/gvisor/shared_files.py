@@ -117,6 +117,7 @@ class SharedFiles:
 class SharedChannel:
     """The `ExecChannel` of a supervisor that shares a directory with the agent."""
 
+    may_enlarge_input = True
     #: Set by `on_connected`, which comes before each exec.
     _files: SharedFiles
 

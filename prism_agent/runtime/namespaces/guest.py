@@ -70,6 +70,8 @@ def open_rings_bytes(pid: int) -> int:
 class DescriptorChannel:
     """The `ExecChannel` of a supervisor that gets file descriptors through its socket."""
 
+    may_enlarge_input = True
+
     def __init__(self, socket: Path) -> None:
         self.socket = socket
 

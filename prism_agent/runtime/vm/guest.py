@@ -62,6 +62,9 @@ _NOBODY: Final = User(65_534, 65_534)
 class _BridgeChannel(DescriptorChannel):
     """The `ExecChannel` of a bridge, which passes each exec on to its machine."""
 
+    #: The pipe is outside of the machine, so a saved machine does not have its content.
+    may_enlarge_input = False
+
     def withdraw(self, number: int, ring: str) -> bool:
         """Return False: the supervisor in the machine has its own copy of the files."""
         del number, ring

@@ -137,6 +137,8 @@ class ExecControl(NextChange):
 
     async def write_stdin(self, exec_: Exec, data: bytes, sequence: int = 0) -> None:
         """Write to an exec's stdin, as `ExecInput.write` does."""
+        if self._channel is not None and self._channel.may_enlarge_input:
+            exec_.input.make_room(len(data))
         await exec_.input.write(data, lambda: self._open_input(exec_), sequence)
 
     async def _open_input(self, exec_: Exec) -> int:

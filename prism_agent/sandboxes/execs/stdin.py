@@ -45,6 +45,12 @@ class ExecInput:
             os.close(self._descriptor)
             self._descriptor = -1
 
+    def make_room(self, size_bytes: int) -> None:
+        """Enlarge the pipe if a write of this size follows."""
+        if size_bytes >= _PIPE_BYTES and self._descriptor >= 0:
+            with suppress(OSError):  # it is no pipe, or the kernel refuses
+                fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+
     async def close_after_writes(self, then: Callable[[], Awaitable[None]]) -> None:
         """Wait for writes in progress, then close the descriptor and call `then`."""
         async with self._lock:
@@ -68,9 +74,6 @@ class ExecInput:
             view = self._skip_received(data, sequence) if sequence else memoryview(data)
             if view and self._descriptor < 0:
                 self._descriptor = await reopen()
-            if len(view) >= _PIPE_BYTES and self._descriptor >= 0:
-                with suppress(OSError):  # it is no pipe, or the kernel refuses
-                    fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
             while view and self._descriptor >= 0:
                 try:
                     written = os.write(self._descriptor, view)
