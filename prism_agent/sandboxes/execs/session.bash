@@ -57,8 +57,9 @@ __prism_resume() {
 # __prism_programs has the names that a plain command runs (see session.py). Such a command cannot
 # change this shell. This empties the variable if the command may need saving after all: a name is a
 # function or an alias, `set -k`, `set -x` or FUNCNEST is on, the file is not whole, or there are jobs.
+# Saving also ends `set -v`, which would print the trap for EXIT.
 __prism_check_programs() {
-  case $__session_flags/$__session_nesting in *[kx]* | */?*) __prism_programs= ;; esac
+  case $__session_flags/$__session_nesting in *[kvx]* | */?*) __prism_programs= ;; esac
   [ "$__prism_is_loaded" ] && [ "$__prism_jobs_script" ] || __prism_programs=
   for __prism_name in "${__prism_program_list[@]}"; do
     if declare -F "$__prism_name" || alias "$__prism_name"; then __prism_programs=; fi

@@ -331,6 +331,12 @@ def test_a_plain_command_saves_nothing(tmp_path: Path, text: str, is_saved: bool
     assert ("marker" not in run.saved()) == is_saved
 
 
+def test_set_v_prints_only_the_text_of_a_plain_command(tmp_path: Path) -> None:
+    run = Session(tmp_path)
+    run("set -v")
+    assert run("true") == "true\n[0]"
+
+
 def test_no_builtin_that_can_change_the_shell_counts_as_a_program(tmp_path: Path) -> None:
     words = Session(tmp_path)("compgen -bk").split()
     assert {*filter(_find_programs, words)} == {"echo", "false", "pwd", "true"}
