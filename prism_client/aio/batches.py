@@ -6,6 +6,7 @@ The sync SDK waits for the event loop once for each batch, and takes the items i
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import suppress
+from itertools import repeat
 from typing import Any, TypeVar
 
 Item = TypeVar("Item")
@@ -45,7 +46,8 @@ def take_each(queue: deque[Any], *conversions: Callable[[Any], Any]) -> Iterator
         conversions: Are applied to each item in turn. They must be written in C: then no signal
             handler runs between the removal of an item and its delivery, and Ctrl-C loses none.
     """
-    items: Iterator[Any] = iter(queue.popleft, None)
+    # `iter(queue.popleft, None)` would call each item's `__eq__`, which can be written in Python.
+    items: Iterator[Any] = map(deque.popleft, repeat(queue))
     for convert in conversions:
         items = map(convert, items)
     with suppress(IndexError):

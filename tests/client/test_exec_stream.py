@@ -6,7 +6,7 @@ import itertools
 import sys
 import threading
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
+from contextlib import aclosing, nullcontext
 from dataclasses import replace
 from types import FrameType
 from typing import Any
@@ -194,14 +194,27 @@ def test_other_readers_continue_where_sync_lines_are() -> None:
     assert [*first] == []
 
 
+async def test_a_closed_iterator_leaves_its_lines_for_the_next_reader() -> None:
+    stream = Mock(receive=AsyncMock(side_effect=[pb.ExecOutput(data=b"a\nb\nc"), pb.ExecExit()]))
+    process = AsyncExec(_idle(), "web", stream)
+    lines: Any = process.lines()
+    async with aclosing(lines):
+        assert await asyncio.create_task(anext(lines)) == "a"
+    stream.set_reading.assert_called_with(False)
+    assert await anext(lines, None) is None
+    assert [line async for line in process.lines()] == ["b", "c"]
+
+
 @pytest.mark.parametrize("read", [Exec.lines, Exec.__iter__])
 def test_ctrl_c_at_any_point_of_a_sync_iteration_loses_nothing(read: Any) -> None:
     pieces = (b"a\nb\nc", b"d\n", b"e\nf")
     expected = [*read(_printing(*pieces))]
 
     def interrupt(frame: FrameType, event: str, _argument: object) -> None:
-        is_in_sdk = "prism_client" in frame.f_code.co_filename
-        if event == "c_return" and is_in_sdk and next(returns) == point:
+        # Python handles signals after a call of C code, and at the start of a function.
+        caller = frame.f_back if event == "call" and frame.f_code.co_name == "__eq__" else None
+        place = frame if event == "c_return" else caller
+        if place and "prism_client" in place.f_code.co_filename and next(returns) == point:
             raise KeyboardInterrupt
 
     for point in itertools.count():  # noqa: B007 - `interrupt` reads it
