@@ -128,6 +128,7 @@ CALLS: dict[str, Callable[[Objects], Awaitable[Any]]] = {
     "AsyncPrism.regions": lambda it: it.prism.regions(),
     "AsyncPrism.rollout": lambda it: it.prism.rollout(work, history="1d"),
     "AsyncPrism.sandboxes": lambda it: it.prism.sandboxes(all_regions=True),
+    "AsyncPrism.watch": lambda it: read_one(it.prism.watch()),
     "AsyncRecordings.delete": lambda it: it.prism.recordings.delete("a"),
     "AsyncRecordings.export": lambda it: it.prism.recordings.export("a", "out/a"),
     "AsyncRecordings.get": lambda it: it.prism.recordings.get("a"),

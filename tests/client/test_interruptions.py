@@ -193,6 +193,8 @@ def test_an_interrupted_call_leaves_nothing(name: str) -> None:
 
 def is_asynchronous(member: Any) -> bool:
     function = inspect.unwrap(member)
+    if "AsyncIterator[" in str(getattr(function, "__annotations__", {}).get("return")):
+        return True
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 

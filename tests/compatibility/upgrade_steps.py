@@ -40,4 +40,8 @@ BROKEN_NAMES: Final[dict[str, str]] = {
 
 #: A line of the released docs/surface.txt → a line of today that allows the same calls, such as
 #: after a required argument has become optional. These need no upgrade step.
-WIDENED_NAMES: Final[dict[str, str]] = {}
+WIDENED_NAMES: Final[dict[str, str]] = {
+    # These were asynchronous generators, and now return asynchronous iterators with `aclose`.
+    f"sdk {name} is async": f"sdk {name} is not async"
+    for name in ("AsyncExec.__aiter__", "AsyncExec.lines", "AsyncFileWatch.__aiter__")
+}
