@@ -199,7 +199,7 @@ async def test_a_closed_iterator_leaves_its_lines_for_the_next_reader() -> None:
     process = AsyncExec(_idle(), "web", stream)
     lines: Any = process.lines()
     async with aclosing(lines):
-        assert await asyncio.create_task(anext(lines)) == "a"
+        assert await anext(lines) == "a"
     stream.set_reading.assert_called_with(False)
     assert await anext(lines, None) is None
     assert [line async for line in process.lines()] == ["b", "c"]
