@@ -134,6 +134,15 @@ __prism_parse_variable() {
   __prism_value=${__prism_value#* }
 }
 
+# No program can start with a huge variable in its environment. Each list of names takes bash a time
+# that grows with the square of all variables, so only a bash without compgen makes one for each letter.
+__prism_clear_environment() {
+  if __prism_value=$(command compgen -e) && __prism_split "$__prism_value"; then
+    command export -n "${__prism_lines[@]}"
+  else eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
+  fi
+}
+
 __prism_print_variables() {
   # The locale decides how bash quotes a secret.
   declare -p LANG LC_ALL LC_CTYPE

@@ -115,6 +115,8 @@ __prism_find_large() {
   done
 }
 
+__prism_clear_environment() { :; }
+
 __prism_resume() {
   alias local='local __prism_has_locals=yes'
   [ "$__session_last_job" ] && __prism_identify "$__session_last_job" || return 0
@@ -137,11 +139,6 @@ __prism_dump() {
     command ulimit -S "-$__prism_name"
   done
   command echo '__prism_is_loaded=yes'
-}
-
-# No program can start with a huge variable in its environment.
-__prism_clear_environment() {
-  [ -z "$__prism_bash" ] || eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
 }
 
 __prism_write() {

@@ -336,6 +336,13 @@ def test_no_builtin_that_can_change_the_shell_counts_as_a_program(tmp_path: Path
     assert {*filter(_find_programs, words)} == {"echo", "false", "pwd", "true"}
 
 
+@pytest.mark.parametrize("before", [":", "enable -n compgen", "readonly IFS=E"])
+def test_a_variable_that_no_program_can_get_is_saved(tmp_path: Path, before: str) -> None:
+    run = Session(tmp_path)
+    assert run(f"export HUGE=$(printf %200000s); {before}") == "[0]"
+    assert run("echo ${#HUGE}") == "200000\n[0]"
+
+
 def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
     run = Session(tmp_path)
     server = run.start("A=early; echo; cat")
