@@ -28,6 +28,7 @@ from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
 from prism_control.state.model import NO_SUITABLE_NODE, SandboxRow, SandboxState
 from prism_control.state.results import GangOk, Refused
+from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import Gang, Spec, plain_name
 from prism_daemon_base import caller, loop_turns, tracing
 
@@ -35,8 +36,6 @@ from prism_daemon_base import caller, loop_turns, tracing
 _REQUEST_BYTES_MAX: Final = 3 * limits.MIB
 #: Size limit of a response. A larger response is sent without some fields of the specs.
 _RESPONSE_BYTES_MAX: Final = 3 * limits.MIB
-#: Assumed size of a spec that all sandboxes of a gang share.
-_SPEC_BYTES: Final = 4096
 #: Time reserved at the end of a call to encode a thousand results.
 _ENCODING_MARGIN_S: Final = 0.2
 #: Items in a chunk: about a millisecond of work. Smaller chunks would delay a batch, because under
@@ -182,7 +181,7 @@ class BatchHandler:
         ]
         gang = Gang(names.generate_id("ga"), request.all_or_nothing, bool(request.spread))
         command = CreateGang(tuple(members), replace(first.spec, gang=gang), first.project)
-        size = COMMAND_BYTES * len(members) + _SPEC_BYTES
+        size = COMMAND_BYTES * len(members) + spec_bytes(command.spec)
         with tracing.span("commit"):
             result = await self._api.submit(command, size)
         if isinstance(result, Refused):

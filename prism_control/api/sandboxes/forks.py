@@ -35,6 +35,7 @@ from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
 from prism_control.state.model import SandboxRow
 from prism_control.state.results import GangOk, Ok, Result
+from prism_control.state.sizes import spec_bytes
 
 #: The response repeats the spec for each fork, and must fit into a message of 4 MiB.
 _SPECS_BYTES_MAX: Final = 3 * limits.MIB
@@ -91,7 +92,8 @@ class ForkHandler:
                 for each in _identities(request)
             ]
             command = CreateGang(tuple(members), earlier_answer.sandbox.spec, current_project())
-            rows = _forks_of(await commit(self._api, command, COMMAND_BYTES * len(members)))
+            size = COMMAND_BYTES * len(members) + spec_bytes(command.spec)
+            rows = _forks_of(await commit(self._api, command, size))
         else:
             create = partial(self._create, request, context)
             rows = await use_disk(self._api, context, request.sandbox, create)

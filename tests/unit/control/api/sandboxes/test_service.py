@@ -145,6 +145,17 @@ async def test_a_gang_is_created_although_its_image_arrives_during_the_call() ->
     assert [result.code for result in results] == [0] * 201
 
 
+async def test_the_spec_of_a_gang_counts_for_the_size_of_its_log_entry() -> None:
+    leader = Leader()
+    spec = pb.SandboxSpec(env=dict.fromkeys("AB", "x" * 100_000))
+    item = pb.CreateSandboxRequest(spec=spec)
+    request = pb.BatchCreateSandboxesRequest(requests=[item] * 2, all_or_nothing=True)
+    await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    submit: Any = leader.api.submit
+    _, size = submit.call_args.args
+    assert size > spec.ByteSize()
+
+
 async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -> None:
     def lose_leadership(items: Any) -> None:
         first = leader.commit(items)[0]
