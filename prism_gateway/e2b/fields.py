@@ -20,7 +20,7 @@ from prism_gateway.e2b.schema import CALLS, Call, check_fields
 from prism_gateway.json_limits import parse_json
 from prism_gateway.responses import LARGE_BYTES, BodyMemory, read_body
 
-#: Enough for 64 KiB of environment variables and all metadata.
+#: Enough for 256 KiB of environment variables and all metadata.
 _BODY_BYTES_MAX: Final = 1024 * 1024
 #: Items in a page of a list if the request has no `limit`.
 _PAGE_DEFAULT: Final = 100

@@ -6,6 +6,7 @@ stays valid while the directory changes.
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -44,9 +45,12 @@ def list_page(
         text = "page_token: use the next_page_token of the previous response"
         raise InvalidArgumentError(text, field="page_token") from None
     count_max = min(page_size or limits.LIST_ENTRIES_MAX, limits.LIST_ENTRIES_MAX)
+    following = _names_after(last, names, path)
+    if not page_size:  # one name too many is enough to refuse the call
+        following = islice(following, count_max + 1)
     response = sandbox_pb2.ListFilesResponse()
     size = 0
-    for count, name in enumerate(heapq.nsmallest(count_max + 1, _names_after(last, names, path))):
+    for count, name in enumerate(heapq.nsmallest(count_max + 1, following)):
         info = describe(name) if count < count_max else None
         if info is not None:
             size += info.ByteSize() + _ENTRY_OVERHEAD_BYTES

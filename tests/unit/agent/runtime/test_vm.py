@@ -190,7 +190,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
     ("call", "name", "error"),
     [
         (lambda files: files.list_directory("/d", False), b".", "does not answer"),
-        (lambda files: files.list_directory("/d", False), b"gone", "too many files"),
+        (lambda files: files.list_directory("/d", False), b"gone", "too many entries"),
+        (lambda files: files.list_directory("/d", False, 10), b"gone", "too many files"),
         (lambda files: files.remove("/d", True), b"file", "too many files"),
     ],
 )
