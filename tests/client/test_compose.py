@@ -688,6 +688,7 @@ async def test_a_service_that_must_complete_need_not_pass_the_check_of_its_image
     monkeypatch.setattr(start, "read_image", AsyncMock(return_value=image))
     monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=(Mock(), Mock())))
     monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
+    monkeypatch.setattr(start, "wait_until", AsyncMock())
     monkeypatch.setattr(start, "wait_until_completed", AsyncMock())
     monkeypatch.setattr(start, "wait_until_healthy", healthy)
     web = Service("web", "app", depends_on={"migrate": "service_completed_successfully"})
@@ -780,6 +781,26 @@ async def test_all_services_get_the_history_of_the_project(monkeypatch: pytest.M
     monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
     await start.start_project(Mock(), Project("shop", (Service("web", "host"),)), {"history": 60})
     assert create.call_args.args[1].spec.history.seconds == 60
+
+
+async def test_no_command_starts_before_all_members_of_the_network_run(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = AsyncMock()
+    calls.open_stream.return_value = Mock()
+    monkeypatch.setattr(start, "start_sandbox", AsyncMock(return_value=(Mock(), Mock())))
+    monkeypatch.setattr(start, "AsyncSandbox", lambda *_: AsyncMock())
+    monkeypatch.setattr(start, "wait_until", calls.wait_until)
+    monkeypatch.setattr(start, "check_command", AsyncMock())
+    monkeypatch.setattr("prism_client.aio.operations.commands.open_stream", calls.open_stream)
+    project = read(directory, "services: {a: &a {image: host, command: [serve]}, b: *a}")
+    await start.start_project(Mock(), project, {"start_timeout": 500})
+    assert [name for name, *_ in calls.mock_calls[:3]] == [
+        "wait_until",
+        "wait_until",
+        "open_stream",
+    ]
+    assert calls.wait_until.call_args.kwargs["timeout_s"] == 500
 
 
 @pytest.mark.parametrize("step", ["build_image", "start_sandbox", "read_image"])

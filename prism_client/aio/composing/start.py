@@ -32,6 +32,7 @@ from prism_client.aio.operations.nodes import get_node
 from prism_client.aio.operations.volumes import get_volume
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
+from prism_client.aio.watching import READY, wait_until
 from prism_client.compose.model import ComposeError, Condition, Project, Service
 from prism_client.containers.commands import merge_command
 from prism_client.options.table import BUILD_OPTIONS
@@ -270,6 +271,10 @@ class _Start:
         timeout_s = start_timeout_s(options)
         _, record = await start_sandbox(connection, request, timeout_s, self._on_create)
         sandbox = self.sandboxes[service.name] = AsyncSandbox(self._connection, record)
+        if private is not None:
+            # A node connects one member at a time, which can take longer than a call may wait.
+            # And a command must not start before the names of the other services exist.
+            await wait_until(connection, record, READY, timeout_s=timeout_s)
         if service.architecture:
             await self._check_architecture(service, record)
         if self._on_binds is not None and service.writable_binds:
