@@ -263,7 +263,7 @@ class Connection(Router, RecoveryTracker):
                 try:
                     return await method(link.stubs)(request, timeout=timeout_s)
                 except grpc.RpcError as error:
-                    return self.to_error(error, link)
+                    return self.to_error(error, link, timeout_s)
 
         return await asyncio.gather(*map(ask, requests))
 

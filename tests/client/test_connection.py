@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
+import grpc.aio
 import pytest
 from prism.region.v1 import region_pb2
 
@@ -97,3 +98,15 @@ async def test_an_invalid_count_of_recoveries_does_not_hide_the_error(
     error = client.to_error(failure, Mock(address="east:8008", direct=None))
     assert error.message == "it was restored"
     assert not client.recoveries
+
+
+async def test_a_call_without_retries_names_its_own_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client = connection.Connection(ClientConfig(("east:8008",), timeout_s=30))
+    link = Mock(address="east:8008", direct=None)
+    monkeypatch.setattr(client, "connect", AsyncMock(return_value=link))
+    none = grpc.aio.Metadata()
+    late = grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, none, none, "Deadline Exceeded")
+    (error,) = await client.call_each_once(lambda _: AsyncMock(side_effect=late), [None], 5)
+    assert error.message == "east:8008 gave no answer within 5 s"
