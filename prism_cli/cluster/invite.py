@@ -60,9 +60,11 @@ def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl =
         api = ",".join(node.api_address for node in nodes)
         if not me.tokens_required:
             raise CliError(f"this cluster needs no tokens; on the laptop: export PRISM_API={api}")
-        secret = client.run(create_token, name, role, ttl).secret
-    line = f"echo {secret} | prismctl login --api={shlex.quote(api)} --default"
-    _write(settings, line, secret, f"To revoke it: prismctl token revoke {name}")
+        created = client.run(create_token, name, role, ttl)
+    line = f"echo {created.secret} | prismctl login --api={shlex.quote(api)} --default"
+    # Another project can have a token with the same name.
+    project = f" --project {created.token.project}" if created.token.project else ""
+    _write(settings, line, created.secret, f"To revoke it: prismctl token revoke {name}{project}")
 
 
 @command("revoke", examples=["prismctl invite revoke"])

@@ -243,3 +243,15 @@ def test_a_watch_writes_lines_of_json_until_its_token_is_refused(
         fake.fail(method, errors.UnauthenticatedError("the token is revoked"))
     assert b"the token is revoked" in watch.communicate()[1]
     assert watch.returncode == 1
+
+
+@pytest.mark.parametrize(("project", "option"), [("", ""), ("evals", " --project evals")])
+def test_an_invitation_says_how_to_revoke_the_token_of_its_project(
+    inline: Run, fake: FakePrism, project: str, option: str
+) -> None:
+    listed = cluster_pb2.ListControlNodesResponse(control_nodes=[{"api_address": "one:8008"}])
+    fake.answers["ListControlNodes"] = listed
+    fake.answers["GetCaller"] = access_pb2.Caller(tokens_required=True)
+    fake.answers["CreateToken"] = access_pb2.CreateTokenResponse(token={"project": project})
+    advice = inline("invite", "laptop", "ada", *option.split()).stderr.decode()
+    assert advice.endswith(f"To revoke it: prismctl token revoke ada{option}\n")
