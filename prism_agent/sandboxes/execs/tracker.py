@@ -348,8 +348,8 @@ class ExecTracker(ExecControl):
             else:
                 exec_.lost = True
                 self._meter.forget(exec_)
-                self._metrics.execs_with_result("lost").inc()
                 if not self.is_saved:
+                    self._metrics.execs_with_result("lost").inc()
                     self.on_end(exec_)
                 if exec_.record.step:
                     self._table.save(exec_)

@@ -10,9 +10,11 @@ from unittest.mock import Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
+from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
 from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
+from prism_agent.metrics import AgentMetrics
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_contract.errors import QueueFullError, SandboxGoneError
 from tests.unit.agent.fakes import Supervisor, make_execs, set_state
@@ -275,6 +277,18 @@ async def test_a_waiting_signal_does_not_take_the_end_of_the_sandbox_for_that_of
     asyncio.get_running_loop().call_soon(getattr(execs, end))
     with pytest.raises(SandboxGoneError, match="the sandbox ended"):
         await execs.signal_when_connected(exec_, 2)
+
+
+@pytest.mark.parametrize(("end", "lost"), [("mark_ended", 1), ("mark_saved", None)])
+async def test_an_exec_that_is_saved_does_not_count_as_lost(
+    supervisor: Supervisor, tmp_path: Path, end: str, lost: int | None
+) -> None:
+    registry = CollectorRegistry()
+    execs = ExecManager(tmp_path, sandbox_pb2.SandboxSpec(), lambda: None, AgentMetrics(registry))
+    await execs.connect(supervisor.running, None)
+    await execs.start(sandbox_pb2.ExecStart(argv=["sh"]))
+    getattr(execs, end)()
+    assert registry.get_sample_value("prism_agent_exec_total", {"result": "lost"}) == lost
 
 
 async def test_an_exec_has_one_place_while_it_runs_also_for_a_restarted_agent(
