@@ -197,14 +197,16 @@ class RegistryClient:
             except ImageError as error:
                 if done_bytes > start:
                     retries = Retries()
-                elif client.fallback is not None:
-                    client = client.fallback
+                # A mirror is asked again too: it may be the only place that the node reaches.
                 elif not client._pause(retries, error):
-                    raise
+                    if client.fallback is None:
+                        raise
+                    client = client.fallback
+                    retries = Retries()
 
     def _pause(self, retries: Retries, error: ImageError) -> bool:
         """Wait for the next attempt of a read; return False if there is to be none."""
-        pause_s = None if self.fallback else retries.pause_after(error)
+        pause_s = retries.pause_after(error)
         return pause_s is not None and not self._aborted.wait(pause_s)
 
     def _read_from(self, blob: Descriptor, start: int) -> Iterator[bytes]:
@@ -312,7 +314,9 @@ class RegistryClient:
                         raise self._error("its response is too large", ImageUnusableError)
                     return body, response.headers
             except RegistryError as error:
-                if method not in ("GET", "HEAD") or not self._pause(retries, error):
+                # After a mirror's failure, the caller asks the next place at once.
+                may_repeat = method in ("GET", "HEAD") and self.fallback is None
+                if not may_repeat or not self._pause(retries, error):
                     raise
 
     @contextlib.contextmanager

@@ -164,7 +164,9 @@ def test_a_quota_of_pulls_fails_at_once(retry_after: str) -> None:
 def test_a_download_goes_on_while_it_makes_progress_and_then_leaves_its_mirror() -> None:
     class Mirror(_Layers):
         def do_GET(self) -> None:
-            if next(requests) < 6:
+            if (number := next(requests)) == 3:
+                self.answer(503)
+            elif number < 7:
                 self.send_layer(1000)
             else:
                 self.answer(404)
