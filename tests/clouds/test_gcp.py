@@ -171,6 +171,7 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: ComputeEngine) -> None:
     # Nothing that costs money remains of a machine.
     assert machine["disks"][0]["autoDelete"]
     assert machine["scheduling"]["instanceTerminationAction"] == "DELETE"
+    assert machine["scheduling"]["automaticRestart"] is False
     [item] = machine["metadata"]["items"]
     assert item["key"] == "user-data"
     check_user_data(item["value"], "tls-1", "europe-west4-a")
@@ -192,15 +193,20 @@ def test_a_machine_keeps_what_the_options_do_not_replace_in_its_template(
         "disks": [
             {"boot": True, "initializeParams": {"sourceImage": "old", "diskSizeGb": "500"}},
             {"type": "SCRATCH", "initializeParams": {"diskType": "local-ssd"}},
+            {"source": "data", "mode": "READ_ONLY"},
         ],
         "labels": {"team": "ml"},
         "metadata": {"items": [key]},
-        "networkInterfaces": [{"network": "global/networks/old", "nicType": "GVNIC"}],
+        "networkInterfaces": [
+            {"network": "global/networks/old", "nicType": "GVNIC", "accessConfigs": [{}]}
+        ],
     }
     options = {**OPTIONS, "template": path, "subnet": "nodes"}
     succeed("start", "cpu-1", options=options)
     machine = cloud.machines["cpu-1"]
-    assert [each["initializeParams"] for each in machine["disks"]] == [
+    assert machine["disks"][0]["autoDelete"]
+    assert machine["disks"][2]["source"] == "zones/europe-west4-a/disks/data"
+    assert [each["initializeParams"] for each in machine["disks"][:2]] == [
         {"sourceImage": "global/images/node", "diskSizeGb": "500"},
         {"diskType": "zones/europe-west4-a/diskTypes/local-ssd"},
     ]

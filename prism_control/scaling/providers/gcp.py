@@ -38,6 +38,8 @@ _TEMPLATE: Final = re.compile(
     r"(?P<name>[\w-]+)",
     re.ASCII,
 )
+#: The option `subnet` replaces these fields of a template, so its machines have no public address.
+_OF_SUBNET: Final = ("network", "accessConfigs", "ipv6AccessConfigs")
 _LEAVING: Final = ("PENDING_STOP", "STOPPING", "DEPROVISIONING")
 
 
@@ -134,7 +136,7 @@ class _Zone:
             region = options["zone"].rpartition("-")[0]
             path = subnet if "/" in subnet else f"regions/{region}/subnetworks/{subnet}"
             first, *others = template.get("networkInterfaces") or [{}]
-            kept = {key: each for key, each in first.items() if key != "network"}
+            kept = {key: each for key, each in first.items() if key not in _OF_SUBNET}
             fields["networkInterfaces"] = [{**kept, "subnetwork": path}, *others]
         elif "template" not in options:
             fields["networkInterfaces"] = [{"network": "global/networks/default"}]
@@ -142,6 +144,9 @@ class _Zone:
             fields["scheduling"] = {
                 "provisioningModel": "SPOT",
                 "instanceTerminationAction": "DELETE",
+                # A template for regular machines has the opposite values, which would stay.
+                "automaticRestart": False,
+                "onHostMaintenance": "TERMINATE",
             }
         return fields
 
@@ -157,8 +162,10 @@ class _Zone:
                 disk.pop("source", None)
                 parameters.pop("sourceSnapshot", None)
                 parameters["sourceImage"] = image if "/" in image else f"global/images/{image}"
-                disk["initializeParams"] = parameters
-            # A template has the name of a type, but a machine needs its path.
+                disk |= {"initializeParams": parameters, "autoDelete": True}
+            # A template has the name of a disk or a type, but a machine needs its path.
+            if "/" not in (source := disk.get("source", "/")):
+                disk["source"] = f"zones/{self._options['zone']}/disks/{source}"
             if "/" not in (kind := parameters.get("diskType", "/")):
                 parameters["diskType"] = f"zones/{self._options['zone']}/diskTypes/{kind}"
         return disks
