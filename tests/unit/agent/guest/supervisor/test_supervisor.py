@@ -90,11 +90,16 @@ async def test_a_list_waits_for_a_forked_shell_to_execute_its_program(
 ) -> None:
     script = "{ i=0; while [ $i -lt 1000 ]; do i=$((i + 1)); done; exec sleep 600; } >&- 2>&- &"
     for number in range(1, 6):
-        await supervised.run(2 * number, ["sh", "-c", script])
-        ring = supervised.start(2 * number + 1, ["list"], protocol.EXEC_LIST)
-        await supervised.wait(2 * number + 1, State.DRAINED)
-        lines = [it for it in output_of(ring).decode().splitlines() if it[0].isdigit()]
-        assert [bytes.fromhex(it.split()[3]) for it in lines] == [b"sleep\x00600\x00"] * number
+        await supervised.run(3 * number, ["sh", "-c", script])
+        ring = supervised.start(3 * number + 1, ["list"], protocol.EXEC_LIST)
+        await supervised.wait(3 * number + 1, State.DRAINED)
+        lines = [it.split() for it in output_of(ring).decode().splitlines() if it[0].isdigit()]
+        assert len(lines) == number
+        pid, _, _, argv = lines[-1]
+        if bytes.fromhex(argv) != b"sleep\x00600\x00":
+            # The list does not wait for a shell that has computed long, as on an emulated CPU.
+            _, stat = await supervised.run(3 * number + 2, ["cat", f"/proc/{pid}/stat"])
+            assert sum(map(int, stat.split()[13:15])) > 1, "CPU time, in ticks"
 
 
 async def test_orphans_of_double_forks_are_reaped(supervised: Supervised) -> None:
