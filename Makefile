@@ -216,7 +216,7 @@ arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code a
 	KERNEL=arm64 tests/vm/run.sh $(TESTS)
 
 ##@ Tests with other programs
-.PHONY: providers harnesses downloads clouds kubernetes suite compare-api compare-builds compare-compose
+.PHONY: providers harnesses downloads logins clouds kubernetes suite compare-api compare-builds compare-compose
 
 providers: install-dev ## Test the providers for agent frameworks: make providers PROVIDER=inspect_ai.
 	$(BIN)/python -m tests.providers.run $(PROVIDER)
@@ -231,6 +231,11 @@ harnesses-inside: install-dev ## Kill a node under real agents that Harbor runs,
 downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh
 	$(BIN)/python -m pytest -rPs $(or $(TESTS),tests/downloads/test_*.py)
+
+logins: install-dev ## Log in at a real provider of OpenID Connect, npm's oidc-provider. Needs Node.js.
+	@command -v npm >/dev/null || { echo "make logins needs Node.js: apt-get install nodejs npm" >&2; exit 1; }
+	cd tests/logins && npm ci --no-progress --ignore-scripts
+	$(BIN)/python -m pytest tests/logins/test_oidc_provider.py
 
 clouds: ## Test the providers of node groups with simulated clouds, and with a real Slurm and Ray.
 	@deploy/install.sh clouds

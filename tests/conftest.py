@@ -29,7 +29,7 @@ from tests.rigs.waiting import is_expired_wait
 pytest_plugins = ["tests.workers", "tests.needs"]
 
 #: These need programs that `make test-full` does not install. They run if they are named.
-collect_ignore = ["providers", "kubernetes", "clouds", "downloads", "release", "site"]
+collect_ignore = ["providers", "kubernetes", "clouds", "downloads", "logins", "release", "site"]
 #: `make compatibility` runs these.
 collect_ignore += ["compatibility"]
 

@@ -324,4 +324,11 @@ KINDS: Final = (
     ),
     Kind("fuzz", 45, ("SECONDS=30",), short=Short(3, _fuzz_targets), paths=("tests/fuzz/",)),
     Kind("soak", 20, needs_root=True, short=Short(5, is_in_each_run=True)),
+    Kind(
+        "logins",
+        15,
+        programs=("npm",),
+        short=Short(1.5),
+        paths=("tests/logins/", "prism_control/api/login/", "prism_cli/access/provider.py"),
+    ),
 )

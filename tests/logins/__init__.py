@@ -1,0 +1,1 @@
+"""Logins at a real identity provider: `make logins`."""
