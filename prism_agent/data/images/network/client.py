@@ -142,7 +142,7 @@ class RegistryClient:
         """
         digest = digest_of(data)
         if not self.has_blob(digest):
-            self._finish_upload(self._call_required("POST", "blobs/uploads/", b"")[1], digest, data)
+            self._finish_upload(self._start_upload(), digest, data)
         return digest
 
     def upload(self, parts: Iterable[bytes]) -> Descriptor:
@@ -161,12 +161,19 @@ class RegistryClient:
                 size_bytes += len(part)
                 yield part
 
-        _, headers = self._call_required("POST", "blobs/uploads/", b"")
-        _, headers = self._call_required(
-            "PATCH", headers.get("Location", ""), counted(), _OCTET_STREAM
-        )
+        location = self._start_upload().get("Location", "")
+        _, headers = self._call_required("PATCH", location, counted(), _OCTET_STREAM)
         self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
         return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
+
+    def _start_upload(self) -> Any:
+        """Return the headers of the response that begins an upload."""
+        if (response := self._call("POST", "blobs/uploads/", b"")) is None:
+            raise self._error(
+                "the registry has no such repository: check the name, or create it there first",
+                ImageError,
+            )
+        return response[1]
 
     def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
         location = headers.get("Location", "")

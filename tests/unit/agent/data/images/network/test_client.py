@@ -223,3 +223,15 @@ def test_an_endless_answer_is_refused() -> None:
 def test_the_agent_starts_without_the_http_client() -> None:
     code = "import sys, prism_agent.node.agent; sys.exit('httpcore2' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_push_to_a_missing_repository_says_so() -> None:
+    class WithoutRepositories(Internal):
+        do_POST = Internal.do_GET  # noqa: N815
+
+    with run_server(WithoutRepositories) as registry:
+        client = client_of(registry)
+        with pytest.raises(ImageError, match="no such repository"):
+            client.upload([b"data"])
+        with pytest.raises(ImageError, match="no such repository"):
+            client.add_blob(b"data")
