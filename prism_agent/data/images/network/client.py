@@ -450,6 +450,13 @@ class RegistryClient:
                 f"the node does not trust the registry's certificate ({cause.verify_message}): "
                 f"name its CA in {REGISTRIES_FILE}"
             )
+        elif isinstance(cause, ssl.SSLError) and "_ALERT_" in str(getattr(cause, "reason", "")):
+            # Only a server with TLS sends an alert. Its name comes from OpenSSL's own table.
+            alert = cause.reason.lower().replace("_", " ")
+            text = (
+                f"the registry refuses the TLS connection ({alert}): check its address and its "
+                "settings for TLS"
+            )
         elif isinstance(cause, ssl.SSLError):
             text = (
                 "the registry does not use TLS: allow that with `insecure = true` in "

@@ -235,3 +235,27 @@ def test_a_push_to_a_missing_repository_says_so() -> None:
             client.upload([b"data"])
         with pytest.raises(ImageError, match="no such repository"):
             client.add_blob(b"data")
+
+
+@pytest.mark.parametrize(
+    ("answer", "message"),
+    [
+        (
+            b"\x15\x03\x03\x00\x02\x02\x28",
+            r"refuses the TLS connection \(.*alert handshake failure",
+        ),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "does not use TLS"),
+    ],
+    ids=["alert", "http"],
+)
+def test_only_a_registry_without_tls_is_said_to_lack_it(answer: bytes, message: str) -> None:
+    class Refusing(Internal):
+        def handle(self) -> None:
+            self.rfile.read(int.from_bytes(self.rfile.read(5)[3:]))  # the ClientHello
+            self.wfile.write(answer)
+
+    with run_server(Refusing) as registry:
+        client = client_of(registry)
+        vars(client)["_may_use_http"] = False  # as for an address that is not on loopback
+        with pytest.raises(ImageError, match=message):
+            client.read_manifest_or_index("1")
