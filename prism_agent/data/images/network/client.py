@@ -142,7 +142,7 @@ class RegistryClient:
         """
         digest = digest_of(data)
         if not self.has_blob(digest):
-            self._finish_upload(self._call_required("POST", "blobs/uploads/", b"")[1], digest, data)
+            self._finish_upload(self._start_upload(), digest, data)
         return digest
 
     def upload(self, parts: Iterable[bytes]) -> Descriptor:
@@ -161,12 +161,19 @@ class RegistryClient:
                 size_bytes += len(part)
                 yield part
 
-        _, headers = self._call_required("POST", "blobs/uploads/", b"")
-        _, headers = self._call_required(
-            "PATCH", headers.get("Location", ""), counted(), _OCTET_STREAM
-        )
+        location = self._start_upload().get("Location", "")
+        _, headers = self._call_required("PATCH", location, counted(), _OCTET_STREAM)
         self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
         return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
+
+    def _start_upload(self) -> Any:
+        """Return the headers of the response that begins an upload."""
+        if (response := self._call("POST", "blobs/uploads/", b"")) is None:
+            raise self._error(
+                "the registry has no such repository: check the name, or create it there first",
+                ImageError,
+            )
+        return response[1]
 
     def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
         location = headers.get("Location", "")
@@ -446,6 +453,13 @@ class RegistryClient:
             text = (
                 f"the node does not trust the registry's certificate ({cause.verify_message}): "
                 f"name its CA in {REGISTRIES_FILE}"
+            )
+        elif isinstance(cause, ssl.SSLError) and "_ALERT_" in str(getattr(cause, "reason", "")):
+            # Only a server with TLS sends an alert. Its name comes from OpenSSL's own table.
+            alert = cause.reason.lower().replace("_", " ")
+            text = (
+                f"the registry refuses the TLS connection ({alert}): check its address and its "
+                "settings for TLS"
             )
         elif isinstance(cause, ssl.SSLError):
             text = (
