@@ -15,15 +15,14 @@ type Open = "delete" | "snapshot" | "restore" | "fork";
 const sandboxPath = (sandbox: Sandbox): string => `/v1/sandboxes/${encodeSegment(sandbox.id)}`;
 
 /** Shows the actions that the sandbox's state allows. `isShort` puts all of them into a menu. */
-export function SandboxActions({ sandbox, isShort, onChange }: {
+export function SandboxActions({ sandbox, isShort, onChange = () => {} }: {
   sandbox: Sandbox;
   isShort?: boolean;
   onChange?: (sandbox: Sandbox) => void;
 }) {
   const [open, setOpen] = useState<Open>();
   const state = sandbox.state.replace("SANDBOX_STATE_", "");
-  const call = (verb: string, body = {}) =>
-    attempt(async () => onChange?.(await post(`${sandboxPath(sandbox)}:${verb}`, body)));
+  const call = (verb: string, body = {}) => attempt(async () => onChange(await post(`${sandboxPath(sandbox)}:${verb}`, body)));
   const canSave = sandbox.canSaveMemory && ["READY", "PAUSED"].includes(state);
   const isGone = ["DELETING", "DELETED"].includes(state);
   const hasDisk = ["READY", "PAUSED", "SAVED", "STOPPED"].includes(state);
@@ -66,7 +65,7 @@ export function SandboxActions({ sandbox, isShort, onChange }: {
           title={`Restore ${sandbox.name}?`} action="Restore" isDangerous onClose={close}
           onSubmit={async (form) => {
             const restored = await post<Sandbox>(`${sandboxPath(sandbox)}:restore`, { snapshot: form.get("snapshot") });
-            onChange?.(restored);
+            onChange(restored);
             notify(`${sandbox.name} is restored.`);
           }}
         >
