@@ -6,19 +6,26 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 import grpc.aio
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.requests import Context
+from prism_agent.api.write_conditions import (
+    changed,
+    check_condition,
+    has_condition,
+    require_condition,
+)
 from prism_agent.gate.model import Exposure, key_of
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.history.histories import or_pending
 from prism_contract import limits
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.names import generate_id, validate_request_id
 from prism_contract.repeats import FileChange
 from prism_contract.rpc.chunks import Chunk
@@ -46,6 +53,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
         self._replies = ReplyCache()
+        #: By sandbox. Of two conditional writes, the second must see the result of the first.
+        self._condition_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def _read(
         self, sandbox_id: str, context: Context, user: str = ""
@@ -144,8 +153,10 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             split_path(first.path, "path")
             _check_mode(first.mode)
             check_attributes(first.attributes)
+            check_condition(first)
             modified_ns = _modified_ns(first)
-            write = partial(_write_file, first, request_iterator, modified_ns)
+            lock = self._condition_locks.setdefault(first.sandbox, asyncio.Lock())
+            write = partial(_write_file, first, request_iterator, modified_ns, lock)
             return await self._change(first, context, ("write", first.path), write)
 
     async def ListFiles(
@@ -231,9 +242,15 @@ async def _write_file(
     first: sandbox_pb2.WriteFileRequest,
     rest: AsyncIterator[sandbox_pb2.WriteFileRequest],
     modified_ns: int | None,
+    condition_lock: asyncio.Lock,
     call: Files,
 ) -> sandbox_pb2.FileInfo:
-    file = await call.create(first.path)
+    try:
+        file = await call.create(first.path)
+    except NotFoundError:
+        if first.if_sha256:  # the file was removed with its directory
+            raise changed(first.path) from None
+        raise
     await _write(file, first)
     mode = first.mode
     async for request in rest:
@@ -242,15 +259,20 @@ async def _write_file(
                 "path: only the first message may have the path, the sandbox and the user",
                 field="path",
             )
+        if has_condition(request):
+            raise InvalidArgumentError("only the first message may have a condition")
         _check_mode(request.mode)
         mode = request.mode or mode
         if request.HasField("modify_time"):
             modified_ns = _modified_ns(request)
         await _write(file, request)
-    # Finish even if the client hangs up. A virtual machine interrupts a call soon after its end,
-    # which could leave a file half overwritten.
-    finishing = file.finish(mode, modified_ns, first.attributes)
-    return await join(asyncio.get_running_loop().create_task(finishing))
+    async with condition_lock if has_condition(first) else contextlib.nullcontext():
+        if has_condition(first):
+            await require_condition(first, call)
+        # Finish even if the client hangs up. A virtual machine interrupts a call soon after its
+        # end, which could leave a file half overwritten.
+        finishing = file.finish(mode, modified_ns, first.attributes)
+        return await join(asyncio.get_running_loop().create_task(finishing))
 
 
 def _check_mode(mode: int) -> None:

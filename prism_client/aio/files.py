@@ -20,7 +20,7 @@ from prism_client.aio.operations.reference import SandboxRef
 from prism_client.arguments import check_text, encode_text
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
-from prism_contract.errors import NotFoundError
+from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.threads import run_in_thread
 
 
@@ -62,7 +62,15 @@ class AsyncFiles(HintsMixin):
         """
         return await files.read(self._sandbox, path, limit)
 
-    async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
+    async def write(
+        self,
+        path: str,
+        data: str | bytes,
+        *,
+        mode: int | None = None,
+        if_sha256: str | None = None,
+        if_missing: bool = False,
+    ) -> None:
         """Write a file, and create missing parents. Nothing changes until all data has arrived.
 
         An existing file keeps its owner, permissions and links.
@@ -72,9 +80,24 @@ class AsyncFiles(HintsMixin):
             data: The contents. Text is written as UTF-8.
             mode: Permission bits. With None or 0, an existing file keeps its mode, and a new file
                 gets 0644.
+            if_sha256: Write only if the file's contents have this SHA-256, in hexadecimal.
+            if_missing: Write only if nothing is at the path.
+
+        Raises:
+            WrongStateError: The file does not match `if_sha256`; the reason is FILE_CHANGED.
+            AlreadyExistsError: The path exists, despite `if_missing`; the reason is FILE_EXISTS.
         """
+        if if_sha256 is not None and not check_text("if_sha256", if_sha256):
+            raise InvalidArgumentError("if_sha256: must not be empty", field="if_sha256")
         contents = encode_text("data", data) if isinstance(data, str) else data
-        await files.write_with_parents(self._sandbox, path, contents, mode=mode or 0)
+        await files.write_with_parents(
+            self._sandbox,
+            path,
+            contents,
+            mode=mode or 0,
+            if_sha256=if_sha256 or "",
+            if_missing=if_missing,
+        )
 
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names.

@@ -48,7 +48,15 @@ class Files(HintsMixin):
         """
         return run(self._async.read_bytes(path, limit=limit))
 
-    def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
+    def write(
+        self,
+        path: str,
+        data: str | bytes,
+        *,
+        mode: int | None = None,
+        if_sha256: str | None = None,
+        if_missing: bool = False,
+    ) -> None:
         """Write a file, and create missing parents. Nothing changes until all data has arrived.
 
         An existing file keeps its owner, permissions and links.
@@ -58,8 +66,14 @@ class Files(HintsMixin):
             data: The contents. Text is written as UTF-8.
             mode: Permission bits. With None or 0, an existing file keeps its mode, and a new file
                 gets 0644.
+            if_sha256: Write only if the file's contents have this SHA-256, in hexadecimal.
+            if_missing: Write only if nothing is at the path.
+
+        Raises:
+            WrongStateError: The file does not match `if_sha256`; the reason is FILE_CHANGED.
+            AlreadyExistsError: The path exists, despite `if_missing`; the reason is FILE_EXISTS.
         """
-        run(self._async.write(path, data, mode=mode))
+        run(self._async.write(path, data, mode=mode, if_sha256=if_sha256, if_missing=if_missing))
 
     def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names.

@@ -171,10 +171,23 @@ async def _download(
             part = await anext(parts, None)
 
 
-async def write(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
+async def write(
+    sandbox: SandboxRef,
+    path: str,
+    data: bytes,
+    *,
+    mode: int = 0,
+    if_sha256: str = "",
+    if_missing: bool = False,
+) -> None:
     """Write a file whose directory exists. An interrupted write changes nothing, and is retried."""
     first = pb.WriteFileRequest(
-        sandbox=sandbox.id, path=check_text("path", path), mode=mode, data=data[:CHUNK_BYTES_MAX]
+        sandbox=sandbox.id,
+        path=check_text("path", path),
+        mode=mode,
+        data=data[:CHUNK_BYTES_MAX],
+        if_sha256=if_sha256,
+        if_missing=if_missing,
     )
     first = with_request_id(first)
     reconnection = Reconnection(sandbox.connection, on_sandbox=True)
@@ -225,17 +238,25 @@ async def _send(upload: Upload, data: bytes, offset: int = 0) -> bool:
     return True
 
 
-async def write_with_parents(sandbox: SandboxRef, path: str, data: bytes, *, mode: int = 0) -> None:
+async def write_with_parents(
+    sandbox: SandboxRef,
+    path: str,
+    data: bytes,
+    *,
+    mode: int = 0,
+    if_sha256: str = "",
+    if_missing: bool = False,
+) -> None:
     """Like `write`, but create missing parent directories."""
     with sandbox.checking_recoveries():
         try:
-            await write(sandbox, path, data, mode=mode)
+            await write(sandbox, path, data, mode=mode, if_sha256=if_sha256, if_missing=if_missing)
         except NotFoundError:
             parent = path.rstrip("/").rpartition("/")[0]
             if not parent:
                 raise
             await make_directory(sandbox, parent)
-            await write(sandbox, path, data, mode=mode)
+            await write(sandbox, path, data, mode=mode, if_sha256=if_sha256, if_missing=if_missing)
 
 
 async def extract(sandbox: SandboxRef, archive: bytes) -> pb.WriteArchiveResponse:

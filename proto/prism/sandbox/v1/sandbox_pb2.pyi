@@ -4469,6 +4469,8 @@ class WriteFileRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IF_SHA256_FIELD_NUMBER: _builtins.int
+    IF_MISSING_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     path: _builtins.str
@@ -4486,6 +4488,14 @@ class WriteFileRequest(_message.Message):
     request_id: _builtins.str
     """Idempotency key. A repeated call gets the result of the first one. If the node's agent has
     restarted in between, that holds only with ON_NODE_LOSS_RESTORE.
+    """
+    if_sha256: _builtins.str
+    """Write only if the file exists and its contents have this SHA-256, as 64 hexadecimal digits.
+    Otherwise the call fails with FILE_CHANGED. The node compares when all data has arrived.
+    """
+    if_missing: _builtins.bool
+    """Write only if nothing is at the path when all data has arrived. Otherwise the call fails with
+    FILE_EXISTS.
     """
     @_builtins.property
     def modify_time(self) -> _timestamp_pb2.Timestamp:
@@ -4510,10 +4520,12 @@ class WriteFileRequest(_message.Message):
         user: _builtins.str = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         request_id: _builtins.str = ...,
+        if_sha256: _builtins.str = ...,
+        if_missing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["modify_time", b"modify_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "data", b"data", "mode", b"mode", "modify_time", b"modify_time", "path", b"path", "request_id", b"request_id", "sandbox", b"sandbox", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "data", b"data", "if_missing", b"if_missing", "if_sha256", b"if_sha256", "mode", b"mode", "modify_time", b"modify_time", "path", b"path", "request_id", b"request_id", "sandbox", b"sandbox", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
