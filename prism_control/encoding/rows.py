@@ -435,4 +435,5 @@ def node_proto(
         create_time=timestamp(row.create_ms),
         incarnation=row.incarnation,
         drain_time=timestamp(row.drain_ms),
+        last_loss_time=timestamp(row.last_loss_ms),
     )

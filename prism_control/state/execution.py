@@ -29,7 +29,13 @@ from prism_control.state import (
     volume_handlers,
 )
 from prism_control.state.commands import Command
-from prism_control.state.events import NodeRemoved, ProjectRemoved, VolumeChanged, VolumeRemoved
+from prism_control.state.events import (
+    NodeRemoved,
+    ProjectRemoved,
+    SecretChanged,
+    VolumeChanged,
+    VolumeRemoved,
+)
 from prism_control.state.histories import DelayHistory, DetachSandboxes, RejectNode, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
@@ -195,6 +201,7 @@ CHANGED_LIST_BY_TYPE: Final[dict[type, str]] = {
     PutRegions: "projects",
     RegionAccess: "projects",
     LeaveRegions: "projects",
+    SecretChanged: "secrets",
     VolumeChanged: "volumes",
     VolumeRemoved: "volumes",
 }

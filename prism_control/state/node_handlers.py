@@ -50,6 +50,7 @@ from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import (
     CERTIFIED_LABEL,
     IMAGE_LABEL,
+    LAST_LOSS_VERSION,
     NodeRow,
     NodeState,
     RecordGenerations,
@@ -140,6 +141,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             cordoned_by_operator=any(each.cordoned_by_operator for each in earlier_rows),
             home=command.home,
             generation=command.generation,
+            last_loss_ms=0 if previous is None else previous.last_loss_ms,
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -218,7 +220,8 @@ def lose(tables: Tables, command: LoseNode) -> Applied:
     if node is None or node.incarnation != command.incarnation or node.state is NodeState.LOST:
         return Applied()
     seen_ms = max(command.last_seen_ms, node.last_seen_ms)
-    tables.put_node(replace(node, state=NodeState.LOST, last_seen_ms=seen_ms))
+    loss_ms = tables.now_ms if tables.command_version >= LAST_LOSS_VERSION else 0
+    tables.put_node(replace(node, state=NodeState.LOST, last_seen_ms=seen_ms, last_loss_ms=loss_ms))
     tables.catalogue.forget_sizes(node.id)
     for row in tables.placed_on(node.id):
         lose_sandbox(tables, row, NODE_LOST, f"its node {row.node_name!r} was lost", seen_ms)

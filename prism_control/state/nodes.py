@@ -111,6 +111,8 @@ class Home(Struct, frozen=True, array_like=True, gc=False):
 NO_HOME: Final = Home()
 #: The first command version with the generations of data directories.
 GENERATIONS_VERSION: Final = 3
+#: The first command version with `NodeRow.last_loss_ms`.
+LAST_LOSS_VERSION: Final = 3
 
 
 class RecordGenerations(Struct, frozen=True, array_like=True, gc=False, tag=115):
@@ -137,6 +139,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         cordoned_by_operator: Whether `CordonNode` has cordoned it, and not only its node group.
         home: Tells its data directory from copies.
         generation: Its data directory has at least this generation, unless it is an outdated copy.
+        last_loss_ms: When it last became LOST; 0 if never.
     """
 
     id: str
@@ -159,6 +162,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     cordoned_by_operator: bool = False
     home: Home = NO_HOME
     generation: int = 0
+    last_loss_ms: int = 0
 
     @property
     def awaits_uncordon(self) -> bool:

@@ -294,7 +294,7 @@ class Cluster(_message.Message):
     def list_changes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """For each list, the log index at which it last changed, as far as the responding control node
         knows. A client reloads a list when its index changes. The lists are "images" (which includes
-        snapshots), "projects", "tokens" and "volumes".
+        snapshots), "projects", "secrets", "tokens" and "volumes".
         """
 
     @_builtins.property

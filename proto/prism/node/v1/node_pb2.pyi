@@ -353,6 +353,7 @@ class Node(_message.Message):
     STAYING_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
     PROTECTION_LAG_FIELD_NUMBER: _builtins.int
+    LAST_LOSS_TIME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. `prism-agent` creates it at its first start, and stores it in its data directory."""
     name: _builtins.str
@@ -457,6 +458,10 @@ class Node(_message.Message):
         seconds. A watch sends no message when this changes.
         """
 
+    @_builtins.property
+    def last_loss_time(self) -> _timestamp_pb2.Timestamp:
+        """When the node last became LOST. It stays set after the node has come back."""
+
     def __init__(
         self,
         *,
@@ -486,10 +491,11 @@ class Node(_message.Message):
         staying: _abc.Iterable[_builtins.str] | None = ...,
         used: Global___ResourceAmounts | None = ...,
         protection_lag: Global___ProtectionLag | None = ...,
+        last_loss_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "protection_lag", b"protection_lag", "total", b"total", "used", b"used"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_loss_time", b"last_loss_time", "last_seen_time", b"last_seen_time", "protection_lag", b"protection_lag", "total", b"total", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "architecture", b"architecture", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "protection_lag", b"protection_lag", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "architecture", b"architecture", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_loss_time", b"last_loss_time", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "protection_lag", b"protection_lag", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
