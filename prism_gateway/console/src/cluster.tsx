@@ -70,7 +70,7 @@ const USAGE_RELOAD_MS = 5000;
  * limited rate.
  */
 export function useList<T>(
-  name: "images" | "projects" | "tokens" | "volumes", load: Load<T>, showsUsage = true,
+  name: "images" | "projects" | "secrets" | "tokens" | "volumes", load: Load<T>, showsUsage = true,
 ): Loaded<T> {
   const loaded = useData(load, name);
   const cluster = useCluster().data;

@@ -121,11 +121,29 @@ export function parseBytes(text: string): number {
   return size;
 }
 
-const SECONDS: Record<string, number> = { s: 1, m: 60, min: 60, h: 3600, d: 86400 };
+const SECONDS: [RegExp, number][] = [
+  [/^(s|secs?|seconds?)$/, 1], [/^(m|mins?|minutes?)$/, 60], [/^(h|hrs?|hours?)$/, 3600], [/^(d|days?)$/, 86400], [/^(w|weeks?)$/, 604800],
+];
 
-/** "30 min", "2h" → seconds. Throws an Error if the text is not a duration. */
-export function parseDuration(text: string): number {
-  const found = /^([0-9]+)\s*(s|m|min|h|d)$/i.exec(text.trim());
-  if (!found) throw new Error(`${text}: write a time such as 30 min, 2 h or 7 d`);
-  return Number(found[1]) * SECONDS[found[2].toLowerCase()];
+/** "1.5 h", "2 hours", "1h 30m" → a duration of the API; undefined for "never" or no text. Throws an Error for other texts. */
+export function parseDuration(text: string): string | undefined {
+  const lower = text.trim().toLowerCase();
+  if (!lower || lower === "never") return undefined;
+  let total = 0;
+  const rest = lower.replace(/(\d*\.?\d+)\s*([a-z]+)\s*/g, (_, number, unit) => {
+    total += Number(number) * (SECONDS.find(([names]) => names.test(unit))?.[1] ?? NaN);
+    return "";
+  });
+  if (rest || !(total > 0)) throw new Error(`${text}: write a time such as 30 min, 1.5 h or 7 days, or “never”`);
+  return `${Number(total.toFixed(3))}s`;
 }
+
+/** Formats a duration of the API without rounding it: "5400s" → "90 min". */
+export function exactDuration(text: string): string {
+  const seconds = parseFloat(text);
+  const [unit, size] = ([["d", 86400], ["h", 3600], ["min", 60]] as const).find(([, each]) => seconds % each === 0) ?? ["s", 1];
+  return `${seconds / size} ${unit}`;
+}
+
+/** Begins a message with a capital letter, unless it begins with something like a path or an id. */
+export const sentence = (text: string): string => text.replace(/^[a-z](?=[a-z]*,? )/, (letter) => letter.toUpperCase());

@@ -16,6 +16,7 @@ import { TokensPage } from "./pages/tokens";
 import { VolumesPage } from "./pages/volumes";
 import { RegionChoice, RegionsWatch, UnreachableRegion, useShownRegion } from "./regions";
 import { hasRole, SessionContext } from "./roles";
+import { Uploads } from "./sandbox/uploads";
 import { clearDataOfOtherUser, SignIn, signOut } from "./session";
 import { keepLinkToken, LinkSignIn, takeLinkToken } from "./sign_in_link";
 import { type Route, readRoute, replaceRoute, retryMs, toApiError, useRoute } from "./state";
@@ -37,7 +38,7 @@ const PAGES: Page[] = [
   { path: "images", title: "Images", view: ImagesPage },
   { path: "snapshots", title: "Snapshots", view: SnapshotsPage },
   { path: "volumes", title: "Volumes", view: VolumesPage },
-  { path: "secrets", title: "Secrets", view: SecretsPage },
+  { path: "secrets", title: "Secrets", view: SecretsPage, role: "USER" },
   { path: "projects", title: "Projects", view: ProjectsPage },
   { path: "tokens", title: "Tokens", view: TokensPage, role: "ADMIN" },
 ];
@@ -137,7 +138,7 @@ function Frame({ session, route }: { session: Session; route: Route }) {
         <UnreachableRegion region={region} />
         <page.view route={route} />
       </main>
-      <Notices />
+      <div class="corner"><Notices /><Uploads /></div>
     </div>
   );
 }

@@ -19,6 +19,7 @@ export interface SandboxSpec {
   labels?: Labels;
   ttl?: string;
   idleTimeout?: string;
+  onIdle?: string;
   priority?: number;
   onPreemption?: string;
   onNodeLoss?: string;
@@ -44,6 +45,7 @@ export interface NetworkRule {
 
 export interface Usage {
   measureTime?: string;
+  lastActivityTime?: string;
   cpuTime?: string;
   memoryBytes?: number;
   processes?: number;
@@ -72,6 +74,7 @@ export interface Sandbox {
   readyTime?: string;
   endTime?: string;
   expireTime?: string;
+  lastActivityTime?: string;
   lastSeenTime?: string;
   placement?: { nodeId: string; nodeName: string; reason: string }[];
   usage?: Usage;
@@ -114,6 +117,7 @@ export interface Node {
   lastSeenTime?: string;
   createTime?: string;
   drainTime?: string;
+  lastLossTime?: string;
   onlyCopies?: string[];
   moving?: number;
   staying?: string[];

@@ -2,7 +2,7 @@
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { ApiError, type Pages } from "./api";
-import { enumLabel, escapeControls } from "./format";
+import { enumLabel, escapeControls, sentence } from "./format";
 import { attempt, notify } from "./notices";
 import { useRole } from "./roles";
 import { toApiError } from "./state";
@@ -60,7 +60,7 @@ export function Problem({ error, retry }: { error: unknown; retry?: () => void }
   const advice = ADVICE[known.reason] ?? (lacksRole ? ADVICE.PERMISSION_DENIED : "");
   return (
     <div class="problem" role="alert">
-      <p>{known.message}</p>
+      <p>{sentence(known.message)}</p>
       {advice && <p class="quiet">{advice}</p>}
       {retry && <button type="button" onClick={retry}>Try again</button>}
     </div>
@@ -69,7 +69,7 @@ export function Problem({ error, retry }: { error: unknown; retry?: () => void }
 
 /** A warning, if there is a reason. */
 export const Warning = ({ title, reason }: { title: string; reason?: string }) =>
-  reason ? <div class="problem warn" role="status"><p>{title}: {escapeControls(reason)}</p></div> : null;
+  reason ? <div class="problem warn" role="status"><p>{sentence(title)}: {escapeControls(reason)}</p></div> : null;
 
 /** The placeholder of an empty page, with a first step. The command line is not shown to viewers. */
 export function Empty(props: { title: string; line?: string; children?: ComponentChildren }) {

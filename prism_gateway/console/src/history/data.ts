@@ -84,8 +84,14 @@ export const numberOf = (step: Step): number => step.number ?? 0;
 
 export const isTurn = (step: Step): boolean => step.kind === "STEP_KIND_TURN";
 
-export const secondsOf = ({ startTime = "", endTime = "" }: Step): number =>
-  Math.max(0, Date.parse(endTime) - Date.parse(startTime)) / 1000 || 0;
+export const secondsOf = ({ startTime, endTime }: Step): number =>
+  startTime && endTime ? Math.max(0, Number(nanosecondsOf(endTime) - nanosecondsOf(startTime))) / 1e9 : 0;
+
+/** A `Date` has only milliseconds. */
+function nanosecondsOf(time: string): bigint {
+  const [whole, fraction = ""] = time.replace("Z", "").split(".");
+  return BigInt(Date.parse(`${whole}Z`)) * 1_000_000n + BigInt(fraction.padEnd(9, "0"));
+}
 
 /** Returns the first `HISTORIES_MAX` histories of a list. `nextPageToken` is set if there are more. */
 export async function readHistories(query: Query, signal: AbortSignal): Promise<HistoryPage> {

@@ -1,7 +1,7 @@
 // The facts of an episode: its totals, scores, metadata, parent and branches.
 import { useState } from "preact/hooks";
 import { get, link, encodeSegment } from "../api";
-import { bytes, count, dateTime, enumLabel, escapeControls, plural, shortImage, until } from "../format";
+import { bytes, count, dateTime, enumLabel, escapeControls, plural, shortImage, until, sentence } from "../format";
 import { userLabels } from "../labels";
 import { equals } from "../run/view";
 import { useData } from "../state";
@@ -155,7 +155,7 @@ function LastOutput({ history }: { history: History }) {
       ))}
       {data && !commands.length && <p class="quiet">These steps have no command.</p>}
       {data && (firstStep > 0 || data.nextPageToken) && <p class="quiet">Its own page has more steps.</p>}
-      {warning && <p class="note">{escapeControls(warning)}</p>}
+      {warning && <p class="note">{sentence(escapeControls(warning))}</p>}
     </details>
   );
 }

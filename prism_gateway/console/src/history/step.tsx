@@ -1,7 +1,7 @@
 // A step as a row of a table. A click expands the row to show its output, its changes, and the buttons for a shell.
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { bytes, count, dateTime, plural, escapeControls, enumLabel } from "../format";
+import { bytes, count, dateTime, plural, escapeControls, enumLabel, sentence } from "../format";
 import { useRole } from "../roles";
 import { ChangeList } from "../sandbox/changes";
 import { useData } from "../state";
@@ -146,7 +146,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
           <small>The shell runs in a copy, which is deleted after an hour.</small>
         </div>
       )}
-      {notes.map((each) => !!each && <p class="note">{escapeControls(each)}</p>)}
+      {notes.map((each) => !!each && <p class="note">{sentence(escapeControls(each))}</p>)}
       {!!brief.argv?.length && <pre class="text" tabIndex={0}>{commandOf(step ?? brief)}</pre>}
       <p class="machine">{facts.filter(Boolean).join(" · ")}</p>
       {error && <Problem error={error} retry={reload} />}

@@ -10,6 +10,7 @@ import { useRole } from "../roles";
 import { useClock, useData, usePolling } from "../state";
 import type { Amounts, Cluster, Node, ControlNode } from "../types";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Meter, Problem, State } from "../ui";
+import { DrainOutcomes } from "./drain_outcomes";
 import { Events } from "./events";
 import { NodeGroups } from "./node_groups";
 
@@ -166,7 +167,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
       })}
       {draining && (
         <Dialog
-          title={`Drain ${draining.name}?`} action="Drain" isDangerous
+          title={`Drain ${draining.name}?`} action="Drain" isDangerous isWide
           onClose={() => setDraining(undefined)}
           onSubmit={async (form) => {
             const deadline = `${Number(form.get("minutes")) * 60}s`;
@@ -177,6 +178,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
             The node gets no new sandboxes. All sandboxes move to other nodes with their files. Those that can be
             paused to disk, restored or rescheduled start again there. The others are stopped after this time.
           </p>
+          <DrainOutcomes node={draining} />
           <OnlyCopies node={draining} />
           <Field label="Minutes">
             {(id) => <input id={id} name="minutes" type="number" min="0" max="10080" defaultValue="30" required />}

@@ -49,6 +49,13 @@ function nodeEvent(node: Node): Event {
   };
 }
 
+/** Returns the last loss of a node that has come back. */
+function pastLoss(node: Node): Event[] {
+  if (!node.lastLossTime || node.state === "NODE_STATE_LOST") return [];
+  const state = <span class="state warn">Was lost, is back</span>;
+  return [{ ...nodeEvent(node), key: `loss of ${node.id}`, time: node.lastLossTime, isImportant: true, state }];
+}
+
 function election({ controlNodes = [], leaderId, leaderTime }: Cluster): Event[] {
   const leader = controlNodes.find((each) => each.id === leaderId);
   if (!leader || !leaderTime) return [];
@@ -95,6 +102,7 @@ export function Events({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }) 
   const events = choose([
     ...[...sandboxes.values()].map((sandbox) => sandboxEvent(sandbox, allProjects ? otherProject(sandbox) : "")),
     ...nodes.map(nodeEvent),
+    ...nodes.flatMap(pastLoss),
     ...election(cluster),
   ]);
   return (

@@ -8,15 +8,20 @@ import type { Project } from "../types";
 import { Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem } from "../ui";
 
 function readQuota(form: FormData): object {
-  const read = (name: string) => String(form.get(name) ?? "").trim();
+  const read = (name: string, parse: (text: string) => number = Number) => {
+    const text = String(form.get(name) ?? "").trim();
+    // In the API, 0 means that there is no limit.
+    if (text && !parse(text)) throw new Error(`A limit cannot be ${text}. Leave the field empty for no limit.`);
+    return String(text ? parse(text) : 0);
+  };
   return {
-    sandboxes: read("sandboxes") || "0",
-    cpuMillicores: String(Math.round(Number(read("cpu") || 0) * 1000)),
-    memoryBytes: read("memory") ? String(parseBytes(read("memory"))) : "0",
-    diskBytes: read("disk") ? String(parseBytes(read("disk"))) : "0",
-    devices: read("devices") || "0",
-    volumes: read("volumes") || "0",
-    createsPerSecond: read("creates") || "0",
+    sandboxes: read("sandboxes"),
+    cpuMillicores: read("cpu", (text) => Math.round(Number(text) * 1000)),
+    memoryBytes: read("memory", parseBytes),
+    diskBytes: read("disk", parseBytes),
+    devices: read("devices"),
+    volumes: read("volumes"),
+    createsPerSecond: read("creates"),
   };
 }
 

@@ -2,7 +2,7 @@
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import { chosenRegion, fullName, get, getAll, inRegion, link, otherProject, post } from "../api";
 import { useCluster } from "../cluster";
-import { ago, count, dateTime, parsePairs, plural, shortImage, enumLabel } from "../format";
+import { ago, count, dateTime, parsePairs, plural, sentence, shortImage, enumLabel } from "../format";
 import { isSelector, labelQuery, userLabels } from "../labels";
 import { SandboxActions } from "../sandbox/actions";
 import { CreateSandbox } from "../sandbox/create";
@@ -371,7 +371,7 @@ function Table({ rows, mayChange, allProjects, region, selected, onSelect }: Tab
             <td>
               <State of={sandbox.state} />
               {(sandbox.reason || sandbox.message) && (
-                <small class="reason" title={sandbox.message}>{sandbox.message || enumLabel(sandbox.reason, "")}</small>
+                <small class="reason" title={sandbox.message}>{sentence(sandbox.message || enumLabel(sandbox.reason, ""))}</small>
               )}
             </td>
             <td class="wide mono">{shortImage(sandbox.spec?.image || "host")}</td>

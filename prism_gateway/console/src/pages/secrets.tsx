@@ -1,9 +1,9 @@
 // Secrets, such as tokens and keys, that are passed to sandboxes. The API never returns their values.
 import { useState } from "preact/hooks";
 import { get, encodeSegment, post, remove } from "../api";
+import { useList } from "../cluster";
 import { ago, dateTime } from "../format";
 import { useRole } from "../roles";
-import { useData } from "../state";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Problem } from "../ui";
 
 interface Secret {
@@ -19,8 +19,8 @@ export function SecretsPage() {
   // The secret that gets a new value; true: a new secret.
   const [changed, setChanged] = useState<Secret | true>();
   const [removed, setRemoved] = useState<Secret>();
-  const { data, error, reload } = useData(
-    (signal) => get<{ secrets?: Secret[] }>("/v1/secrets", {}, signal), "secrets",
+  const { data, error, reload } = useList(
+    "secrets", (signal) => get<{ secrets?: Secret[] }>("/v1/secrets", {}, signal), false,
   );
   const secrets = data?.secrets ?? [];
   return (

@@ -133,12 +133,11 @@ function Create({ onClose, onDone }: { onClose: () => void; onDone: (token: Crea
     <Dialog
       title="New token" action="Create" onClose={onClose}
       onSubmit={async (form) => {
-        const ttl = String(form.get("ttl")).trim();
         onDone(await post<Created>("/v1/tokens", {
           name: form.get("name"),
           role: form.get("role"),
           ...(form.get("role") !== "ROLE_OPERATOR" && form.get("project") && { project: form.get("project") }),
-          ...(ttl && { ttl: `${parseDuration(ttl)}s` }),
+          ttl: parseDuration(String(form.get("ttl")).replace(/^\s*always\s*$/i, "")),
         }));
       }}
     >

@@ -5,12 +5,14 @@ import { attempt, notify } from "../notices";
 import { copiedLabels } from "../labels";
 import type { Sandbox, SandboxSpec } from "../types";
 import { Dialog, Field, Menu } from "../ui";
+import { IdleFields, readIdle } from "./idle";
+import { SnapshotChoice } from "./snapshot_choice";
 
 const NAME = "[a-z0-9]([a-z0-9\\-]{0,61}[a-z0-9])?";
 const NAME_HINT = "a-z, 0-9 and “-”. If empty, Prism chooses one.";
 const SHARE = "Share the volumes of the original";
 
-type Open = "delete" | "snapshot" | "restore" | "fork";
+type Open = "delete" | "snapshot" | "restore" | "fork" | "idle";
 
 const sandboxPath = (sandbox: Sandbox): string => `/v1/sandboxes/${encodeSegment(sandbox.id)}`;
 
@@ -40,6 +42,7 @@ export function SandboxActions({ sandbox, isShort, onChange = () => {} }: {
       {hasDisk && <button type="button" onClick={() => setOpen("snapshot")}>Save a snapshot…</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("restore")}>Restore a snapshot…</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("fork")}>Fork…</button>}
+      {state !== "FAILED" && <button type="button" onClick={() => setOpen("idle")}>Change the idle timeout…</button>}
       <button type="button" class="danger" onClick={() => setOpen("delete")}>Delete…</button>
     </>
   );
@@ -70,9 +73,18 @@ export function SandboxActions({ sandbox, isShort, onChange = () => {} }: {
           }}
         >
           <p>Its programs end, and the files of the snapshot replace all its files. Volumes stay as they are.</p>
-          <Field label="Name of the snapshot">
-            {(id) => <input id={id} name="snapshot" pattern={NAME} required autocomplete="off" />}
-          </Field>
+          <SnapshotChoice sandbox={sandbox} />
+        </Dialog>
+      )}
+      {open === "idle" && (
+        <Dialog
+          title={`When ${sandbox.name} is idle`} action="Save" onClose={close}
+          onSubmit={async (form) => {
+            const response = await request("PATCH", address(sandboxPath(sandbox)), { idleTimeout: "0s", ...readIdle(form) });
+            onChange(await response.json());
+          }}
+        >
+          <IdleFields spec={sandbox.spec} />
         </Dialog>
       )}
       {open === "fork" && <Fork sandbox={sandbox} onClose={close} />}

@@ -5,6 +5,7 @@ import { parsePublicPorts } from "../labels";
 import { useData } from "../state";
 import type { Sandbox, SandboxSpec } from "../types";
 import { Dialog, Field } from "../ui";
+import { IdleFields, readIdle } from "./idle";
 
 /** How long a new sandbox waits for the quota of its project. */
 const QUOTA_WAIT_S = 3600;
@@ -18,8 +19,8 @@ export function readSpec(form: FormData): SandboxSpec {
   if (text(form, "cpu")) limits.cpuMillicores = Math.round(Number(text(form, "cpu")) * 1000);
   if (text(form, "memory")) limits.memoryBytes = parseBytes(text(form, "memory"));
   if (text(form, "disk")) limits.diskBytes = parseBytes(text(form, "disk"));
-  if (text(form, "ttl")) spec.ttl = `${parseDuration(text(form, "ttl"))}s`;
-  if (text(form, "idle")) spec.idleTimeout = `${parseDuration(text(form, "idle"))}s`;
+  spec.ttl = parseDuration(text(form, "ttl"));
+  Object.assign(spec, readIdle(form));
   spec.labels = { ...parsePairs(text(form, "labels")), ...parsePublicPorts(text(form, "ports")) };
   spec.env = parsePairs(text(form, "env"), /\n/);
   const names = text(form, "names").split(/[\s,]+/).filter(Boolean);
@@ -80,7 +81,7 @@ export function CreateSandbox({ image, onClose }: { image?: string; onClose: () 
           <Field label="Devices" hint="GPUs and other devices for its exclusive use.">
             {(id) => <input id={id} name="devices" placeholder="none, or nvidia.com/gpu=1" spellcheck={false} />}
           </Field>
-          <Field label="Delete when idle for">{(id) => <input id={id} name="idle" placeholder="never, or 30 min" />}</Field>
+          <IdleFields />
           <Field label="Names on the internet" hint="It can connect to these hosts; * allows all. If empty, it has no network.">
             {(id) => <input id={id} name="names" placeholder="pypi.org, *.example.org" spellcheck={false} />}
           </Field>

@@ -9,7 +9,7 @@ import { copyText, Dialog, Empty, Field, Loading, Menu, Problem } from "../ui";
 import { Editor, EDITABLE_BYTES_MAX } from "./editor";
 import { useWatch } from "../watch";
 import { NotRunning } from "./not_running";
-import { send, type Upload, uploadAll, Uploads } from "./uploads";
+import { send, upload } from "./uploads";
 
 const FIRST_DIRECTORY = "/workspace";
 
@@ -25,6 +25,21 @@ async function checkUnused(base: string, path: string): Promise<void> {
     throw error;
   }
   throw new Error(`${path} exists already. Choose another name.`);
+}
+
+/** As in Linux. */
+const LINKS_MAX = 40;
+
+/** Returns the file that a symbolic link leads to, or else the file itself. */
+async function followLinks(base: string, start: FileInfo): Promise<FileInfo> {
+  let file = start;
+  for (let count = 0; file.linkTarget; count++) {
+    if (count === LINKS_MAX) throw new Error(`${escapeControls(start.path)}: its links form a loop.`);
+    const directory = file.linkTarget.startsWith("/") ? "" : file.path.slice(0, file.path.lastIndexOf("/") + 1);
+    const path = directory + file.linkTarget;
+    file = { ...(await get<FileInfo>(`${base}:stat`, { path })), path };
+  }
+  return file;
 }
 
 interface NamePrompt {
@@ -59,7 +74,6 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
   const [namePrompt, setNamePrompt] = useState<NamePrompt>();
   const [removed, setRemoved] = useState<FileInfo>();
   const [isDropTarget, setDropTarget] = useState(false);
-  const [uploads, setUploads] = useState<Upload[]>([]);
   const { data, error, reload } = useData(
     async (signal) => {
       const { files = [] } = await get<{ files?: FileInfo[] }>(`${base}:list`, { path: directory }, signal);
@@ -83,8 +97,16 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
     setStale(false);
     reload();
   }, [isStale, answer]);
-  const upload = (files: Iterable<File>) =>
-    uploadAll([...files], (file) => address(base, { path: join(directory, file.name) }), setUploads, reload);
+  const uploadAll = (files: Iterable<File>) => {
+    for (const file of files) upload(file, base, sandbox.name, join(directory, file.name));
+  };
+  const open = (file: FileInfo) => attempt(async () => {
+    const target = await followLinks(base, file);
+    if (isDirectory(target)) setDirectory(file.path);
+    else if (isEditable(target)) setEdited(file.path);
+    else if (target.type !== "FILE_TYPE_REGULAR") throw new Error(`${escapeControls(target.path)} is not a file or a directory.`);
+    else Object.assign(document.createElement("a"), { href: address(base, { path: file.path }), download: nameOf(file.path) }).click();
+  });
   // The sandbox chooses the names of its directories, and the user runs the command on their own machine.
   const target = escapeControls(quote(`${fullName(sandbox)}:${join(directory, "")}`));
   const names = directory.split("/").filter(Boolean);
@@ -99,7 +121,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
       onDrop={(event) => {
         event.preventDefault();
         setDropTarget(false);
-        void upload(event.dataTransfer?.files ?? []);
+        uploadAll(event.dataTransfer?.files ?? []);
       }}
     >
       <div class="filters">
@@ -117,7 +139,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
           <input
             type="file" multiple class="hidden"
             onChange={(event) => {
-              void upload(event.currentTarget.files ?? []);
+              uploadAll(event.currentTarget.files ?? []);
               event.currentTarget.value = "";
             }}
           />
@@ -128,7 +150,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
             run: async (name) => {
               const path = join(directory, name);
               await checkUnused(base, path);
-              await send("PUT", address(base, { path }), new File([], name), () => {});
+              await send("PUT", address(base, { path, ifMissing: true }), new File([], name), () => {});
               setEdited(path);
             },
           })}>New file…</button>
@@ -141,7 +163,6 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
           </a>
         </Menu>
       </div>
-      <Uploads uploads={uploads} />
       {error && <Problem error={error} retry={error.status === 404 ? () => setDirectory("/") : reload} />}
       {!data && !error && <Loading />}
       {data?.length === 0 && (
@@ -156,7 +177,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
             {data.map((file) => (
               <Row
                 key={file.path} file={file} link={address(base, { path: file.path })}
-                onOpen={() => (isDirectory(file) ? setDirectory(file.path) : setEdited(file.path))}
+                onOpen={() => open(file)}
                 onRename={() => setNamePrompt({
                   title: `Rename ${escapeControls(nameOf(file.path))}`, action: "Rename", name: nameOf(file.path),
                   run: async (name) => {
@@ -205,19 +226,21 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
 }
 
 const isDirectory = (file: FileInfo): boolean => file.type === "FILE_TYPE_DIRECTORY";
+const isEditable = (file: FileInfo): boolean => file.type === "FILE_TYPE_REGULAR" && (file.sizeBytes ?? 0) <= EDITABLE_BYTES_MAX;
 
 function Row(props: { file: FileInfo; link: string; onOpen: () => void; onRename: () => void; onRemove: () => void }) {
   const { file, link } = props;
   const name = escapeControls(nameOf(file.path));
   const size = file.sizeBytes ?? 0;
   const isFile = file.type === "FILE_TYPE_REGULAR";
-  const opens = isDirectory(file) || (isFile && size <= EDITABLE_BYTES_MAX);
+  const opens = isDirectory(file) || isEditable(file) || !!file.linkTarget;
   return (
     <tr>
       <td class={isDirectory(file) ? "directory" : "file"}>
         {opens ? <button type="button" class="link" onClick={props.onOpen}>{name}</button>
           : isFile ? <a href={link} download={name}>{name}</a>
-            : <span>{name}{file.linkTarget && ` → ${escapeControls(file.linkTarget)}`}</span>}
+            : <span>{name}</span>}
+        {file.linkTarget && ` → ${escapeControls(file.linkTarget)}`}
       </td>
       <td>{isFile ? bytes(size) : ""}</td>
       <td class="wide" title={dateTime(file.modifyTime)}>{ago(file.modifyTime)}</td>

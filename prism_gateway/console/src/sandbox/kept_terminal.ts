@@ -1,7 +1,7 @@
 // Remembers the shell of a terminal, so that the page finds it again after it was reloaded.
 
-/** The command of a terminal. */
-export const SHELL = ["/bin/sh", "-c", "command -v bash >/dev/null && exec bash -l; exec sh -l"];
+/** The command of a terminal. Without a locale, bash drops all input that is not ASCII. */
+export const SHELL = ["/bin/sh", "-c", 'export LANG="${LANG:-C.UTF-8}"; command -v bash >/dev/null && exec bash -l; exec sh -l'];
 
 export interface StoredTerminal {
   /** Id of the command. Empty while it is not known whether the command has started. */

@@ -1,10 +1,11 @@
 // The overview tab of a sandbox.
 import { useState } from "preact/hooks";
-import { ago, bytes, cores, count, dateTime, plural, PRIORITIES, shortImage, until, enumLabel } from "../format";
+import { ago, bytes, cores, count, dateTime, plural, PRIORITIES, sentence, shortImage, until, enumLabel } from "../format";
 import { ProtectionWarning } from "../history/protection";
 import { userLabels, publicPorts } from "../labels";
 import { useRole } from "../roles";
 import type { Sandbox } from "../types";
+import { describeIdle } from "./idle";
 import { whyNotRunning } from "./not_running";
 import { Ports } from "./ports";
 import { type Sample, Usage } from "./usage";
@@ -14,7 +15,7 @@ function Waiting({ sandbox }: { sandbox: Sandbox }) {
   return (
     <section class="problem busy">
       <h2>Why it waits</h2>
-      {(sandbox.explanation?.length ? sandbox.explanation : [sandbox.message]).map((each) => <p key={each}>{each}</p>)}
+      {(sandbox.explanation?.length ? sandbox.explanation : [sandbox.message]).map((each) => <p key={each}>{sentence(each ?? "")}</p>)}
       {!!sandbox.placement?.length && (
         <table>
           <thead><tr><th>Node</th><th>Reason</th></tr></thead>
@@ -56,11 +57,14 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
   const expireTime = sandbox.state === "SANDBOX_STATE_DELETED" ? undefined : sandbox.expireTime;
   const keepsFiles = sandbox.canSaveMemory && spec.onPreemption === "ON_PREEMPTION_REQUEUE";
   const onPreemption = ON_PREEMPTION[spec.onPreemption ?? ""];
+  const lastActivity = [sandbox.lastActivityTime, sandbox.usage?.lastActivityTime].filter(Boolean).sort().pop();
   const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
     ["Node", sandbox.nodeName],
     ["Created", ago(sandbox.createTime), dateTime(sandbox.createTime)],
     ["Will be deleted", expireTime && until(expireTime), dateTime(expireTime)],
+    ["When idle", describeIdle(spec)],
+    ["Last activity", lastActivity && ago(lastActivity), dateTime(lastActivity)],
     ["Network", reaches ? `may connect to ${reaches}` : "none"],
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
@@ -109,7 +113,7 @@ export function Overview({ sandbox, samples }: { sandbox: Sandbox; samples: Samp
       {state === "PENDING" && <Waiting sandbox={sandbox} />}
       {state !== "PENDING" && sandbox.reason && (
         <div class={`problem ${state === "SCHEDULED" || state === "STARTING" ? "busy" : ""}`}>
-          <p>{sandbox.message || enumLabel(sandbox.reason, "")}</p>
+          <p>{sentence(sandbox.message || enumLabel(sandbox.reason, ""))}</p>
           {state === "LOST" && <p class="quiet">{whyNotRunning(sandbox)}</p>}
         </div>
       )}

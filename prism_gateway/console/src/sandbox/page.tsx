@@ -27,7 +27,7 @@ const TABS: Tab[] = [
   { path: "", title: "Overview", needsUser: false, view: (sandbox, samples) => <Overview sandbox={sandbox} samples={samples} /> },
   { path: "terminal", title: "Terminal", needsUser: true, view: (sandbox) => <LazyTerminal sandbox={sandbox} /> },
   { path: "files", title: "Files", needsUser: true, view: (sandbox) => <Files sandbox={sandbox} /> },
-  { path: "changes", title: "Changes", needsUser: true, view: (sandbox) => <Changes of={{ sandbox: sandbox.id }} start="its start" /> },
+  { path: "changes", title: "Changes", needsUser: true, view: (sandbox) => <Changes of={{ sandbox: sandbox.id }} start="its creation or last restore" /> },
   { path: "logs", title: "Logs", needsUser: false, view: (sandbox) => <Logs sandbox={sandbox} /> },
   { path: "processes", title: "Processes", needsUser: false, view: (sandbox) => <Execs sandbox={sandbox} /> },
   { path: "connections", title: "Connections", needsUser: false, view: (sandbox) => <Connections sandbox={sandbox} /> },
@@ -46,7 +46,7 @@ export function SandboxPage({ route }: { route: Route }) {
     setSandbox((old) => {
       if ((old?.revision ?? 0) > (next.revision ?? 0)) return old;
       const explanation = old?.state === next.state && !next.explanation?.length ? old.explanation : next.explanation;
-      return { usage: old?.usage, ...next, explanation };
+      return { usage: old?.usage, lastActivityTime: old?.lastActivityTime, ...next, explanation };
     });
   };
   useEffect(() => {

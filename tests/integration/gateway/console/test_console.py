@@ -450,6 +450,7 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_text("There are no sandboxes yet").wait_for()
     assert page.get_by_role("button", name="New sandbox").count() == 0
     assert page.get_by_role("link", name="Tokens").count() == 0
+    assert page.get_by_role("link", name="Secrets").count() == 0
     page.evaluate('sessionStorage.setItem("draft of reader", "secret")')
     page.reload()
     page.get_by_text("There are no sandboxes yet").wait_for()

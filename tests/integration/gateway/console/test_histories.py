@@ -69,10 +69,7 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
     # The lines are those of prismctl.
     lines = run_prismctl("history", "export", "bad", PRISM_API=served.api).stdout.splitlines()
     assert len(lines) == 5
-    assert export(page) == [
-        it | {"duration_s": pytest.approx(it["duration_s"], abs=0.001)}
-        for it in map(json.loads, lines)
-    ]
+    assert export(page) == [json.loads(it) for it in lines]
 
     click(page, "Shell before this step")
     see(page, "bad-step-1-")
