@@ -5,25 +5,26 @@ import { attempt, notify } from "../notices";
 import { copiedLabels } from "../labels";
 import type { Sandbox, SandboxSpec } from "../types";
 import { Dialog, Field, Menu } from "../ui";
+import { IdleFields, readIdle } from "./idle";
+import { SnapshotChoice } from "./snapshot_choice";
 
 const NAME = "[a-z0-9]([a-z0-9\\-]{0,61}[a-z0-9])?";
 const NAME_HINT = "a-z, 0-9 and “-”. If empty, Prism chooses one.";
 const SHARE = "Share the volumes of the original";
 
-type Open = "delete" | "snapshot" | "restore" | "fork";
+type Open = "delete" | "snapshot" | "restore" | "fork" | "idle";
 
 const sandboxPath = (sandbox: Sandbox): string => `/v1/sandboxes/${encodeSegment(sandbox.id)}`;
 
 /** Shows the actions that the sandbox's state allows. `isShort` puts all of them into a menu. */
-export function SandboxActions({ sandbox, isShort, onChange }: {
+export function SandboxActions({ sandbox, isShort, onChange = () => {} }: {
   sandbox: Sandbox;
   isShort?: boolean;
   onChange?: (sandbox: Sandbox) => void;
 }) {
   const [open, setOpen] = useState<Open>();
   const state = sandbox.state.replace("SANDBOX_STATE_", "");
-  const call = (verb: string, body = {}) =>
-    attempt(async () => onChange?.(await post(`${sandboxPath(sandbox)}:${verb}`, body)));
+  const call = (verb: string, body = {}) => attempt(async () => onChange(await post(`${sandboxPath(sandbox)}:${verb}`, body)));
   const canSave = sandbox.canSaveMemory && ["READY", "PAUSED"].includes(state);
   const isGone = ["DELETING", "DELETED"].includes(state);
   const hasDisk = ["READY", "PAUSED", "SAVED", "STOPPED"].includes(state);
@@ -41,6 +42,7 @@ export function SandboxActions({ sandbox, isShort, onChange }: {
       {hasDisk && <button type="button" onClick={() => setOpen("snapshot")}>Save a snapshot…</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("restore")}>Restore a snapshot…</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("fork")}>Fork…</button>}
+      {state !== "FAILED" && <button type="button" onClick={() => setOpen("idle")}>Change the idle timeout…</button>}
       <button type="button" class="danger" onClick={() => setOpen("delete")}>Delete…</button>
     </>
   );
@@ -66,14 +68,23 @@ export function SandboxActions({ sandbox, isShort, onChange }: {
           title={`Restore ${sandbox.name}?`} action="Restore" isDangerous onClose={close}
           onSubmit={async (form) => {
             const restored = await post<Sandbox>(`${sandboxPath(sandbox)}:restore`, { snapshot: form.get("snapshot") });
-            onChange?.(restored);
+            onChange(restored);
             notify(`${sandbox.name} is restored.`);
           }}
         >
           <p>Its programs end, and the files of the snapshot replace all its files. Volumes stay as they are.</p>
-          <Field label="Name of the snapshot">
-            {(id) => <input id={id} name="snapshot" pattern={NAME} required autocomplete="off" />}
-          </Field>
+          <SnapshotChoice sandbox={sandbox} />
+        </Dialog>
+      )}
+      {open === "idle" && (
+        <Dialog
+          title={`When ${sandbox.name} is idle`} action="Save" onClose={close}
+          onSubmit={async (form) => {
+            const response = await request("PATCH", address(sandboxPath(sandbox)), { idleTimeout: "0s", ...readIdle(form) });
+            onChange(await response.json());
+          }}
+        >
+          <IdleFields spec={sandbox.spec} />
         </Dialog>
       )}
       {open === "fork" && <Fork sandbox={sandbox} onClose={close} />}
