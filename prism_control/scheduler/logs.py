@@ -9,7 +9,7 @@ Answers stop waiting for a holder only after a commit has recorded that the hold
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -248,7 +248,7 @@ class LogPlanner:
         is_finished = log.is_complete or log.writer not in alive
         return log.is_in_use and is_finished and not log.store and len(alive) < _COPIES_MIN
 
-    def _awaits_copy(self, log: LogRow, failing: Collection[str]) -> bool:
+    def awaits_copy(self, log: LogRow, failing: Collection[str]) -> bool:
         """Return whether a log is on fewer than two READY nodes, and that may soon change."""
         if log.in_sync.store or log.is_damaged:
             return False
@@ -259,21 +259,6 @@ class LogPlanner:
         if NodeState.SUSPECT in states:
             return True
         return NodeState.READY in states and bool(log.joining or self.has_next_place(log, failing))
-
-    def held_logs(self, node_id: str, failing: Mapping[str, Collection[str]]) -> set[str]:
-        """Return the logs of a node whose answers must wait for the copy of an earlier log.
-
-        `failing` has the argument of `plan` by the id of a log.
-        """
-        histories = self._machine.histories
-        held = set[str]()
-        for row in self._machine.sandboxes_on(node_id):
-            if (history := histories.rows.get(row.id)) is not None and history.is_open:
-                below = histories.logs_below(history, stream := history.streams[-1])
-                others = (it for it in below if it.id != stream.log_id)
-                if any(self._awaits_copy(it, failing.get(it.id, ())) for it in others):
-                    held.add(stream.log_id)
-        return held
 
     def may_remove_stale(self, log: LogRow) -> bool:
         """Return whether stale replicas are not the last hope, because the holders can be read."""

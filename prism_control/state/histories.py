@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -118,8 +119,10 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
         """Return the earlier steps whose data a stream does not repeat, the latest first."""
         if (number := stream.earlier_step) is None:
             return []
-        earlier = next(it for it in self.streams if it.may_have(number))
-        return [(earlier, number), *self.steps_below(earlier)]
+        before = takewhile(lambda it: it.id != stream.id, self.streams)
+        earlier = next((it for it in before if it.may_have(number)), None)
+        # A recovery drops a stream if a node says that it is empty.
+        return [] if earlier is None else [(earlier, number), *self.steps_below(earlier)]
 
     @property
     def end_ms(self) -> int:
@@ -225,6 +228,9 @@ class HistoryTable:
         self._open_streams = Counter[str]()
         #: By `Stream.log_id`: how many of the streams belong to sandboxes that exist.
         self._living_streams = Counter[str]()
+        #: By the `Stream.log_id` of an open stream, and that of a step on which it builds: how many
+        #: such pairs there are. The two logs differ.
+        self.built_on = Counter[tuple[str, str]]()
         self._by_owner: dict[str, dict[str, HistoryRow]] = {}
         self._bytes = Counter[str]()
 
@@ -259,14 +265,8 @@ class HistoryTable:
         # After a move, the last stream is empty, and an earlier one has the last step.
         history = self.rows[row.id]
         streams = [it for it in history.streams if it.placed_epoch == row.placed_epoch]
-        logs = [self.logs.rows[it.log_id] for it in streams]
-        logs += (log for it in streams for log in self.logs_below(history, it))
-        return all(self._outlives(it, row.node_id) for it in logs)
-
-    def logs_below(self, history: HistoryRow, stream: Stream) -> list[LogRow]:
-        """Return the logs of `HistoryRow.steps_below`."""
-        logs = (self.logs.find(it.log_id) for it, _ in history.steps_below(stream))
-        return [*filter(None, logs)]
+        streams += [earlier for it in streams for earlier, _ in history.steps_below(it)]
+        return all(self._outlives(self.logs.rows[it.log_id], row.node_id) for it in streams)
 
     def _outlives(self, log: LogRow, node_id: str) -> bool:
         """Return whether the steps of a log can be restored without a node."""
@@ -456,7 +456,14 @@ class HistoryTable:
             if not row.expire_ms:
                 self._living_streams[stream.log_id] += sign
         if row.is_open:
-            self._open_streams[row.streams[-1].log_id] += sign
+            last = row.streams[-1]
+            self._open_streams[last.log_id] += sign
+            for earlier, _ in row.steps_below(last):
+                if earlier.log_id != last.log_id:
+                    key = last.log_id, earlier.log_id
+                    self.built_on[key] += sign
+                    if not self.built_on[key]:
+                        del self.built_on[key]
 
 
 def _cluster_fault(row: SandboxRow, history: HistoryRow) -> str:

@@ -8,6 +8,7 @@ import time
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from msgspec.structs import replace
 from prism.agent.v1.steps_pb2 import StreamSummary
 from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
 
@@ -23,9 +24,12 @@ from prism_contract.rpc.status import RemoteError, to_status
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.collector import Collector
 from prism_control.data.histories import recoveries, steps
+from prism_control.state import commands as c
 from prism_control.state.histories import DelayHistory, RejectNode, ResumeHistory, Stream
+from prism_control.state.objects import Kind
 from tests.rigs.leader import Leader
 from tests.rigs.state_builders import register
+from tests.unit.control.state.histories import running, wake_on_n3
 
 _AWAY = NodeUnreachableError("it is away")
 _PENDING = StepPendingError("it loads")
@@ -211,3 +215,28 @@ async def test_a_step_that_lacks_data_of_its_layers_waits_for_the_end_of_an_outa
     layers.loader.complete = AsyncMock(side_effect=[DataUnavailableError("it is away"), None])
     recorded = disk.RecordedDisk(handle, state, layers, Mock(), Mock())
     assert await recorded.load_after(OSError(number, "the read has failed")) == reads_again
+
+
+async def test_a_branch_without_steps_needs_each_log_below_its_first_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    state = running()
+    wake_on_n3(state, is_replicated=True)
+    stream = state.machine.histories.rows["s1"].streams[-1]
+    save = state.begin_save(
+        "snapshot://s1-step-6",
+        kind=Kind.STEP,
+        sandbox_id="s1",
+        stream=stream.id,
+        log_id=stream.log_id,
+    )
+    step = replace(save.rows[0], base=state.sandbox().pin)
+    state.run(replace(save, rows=(step,)))
+    branch = Mock(id="s2")
+    branch.spec.image_object = step.reference
+    task = recoveries.Recoveries(Mock(machine=lambda: state.machine), Mock())
+    monkeypatch.setattr(task, "_read", AsyncMock(return_value=StreamSummary(steps=1, last_step=6)))
+    assert len(recoveries._needed_logs(state.machine, branch)) == 2
+    assert await task._has_first_files(branch)
+    state.run(c.RemoveNode("n1", force=True), c.RemoveNode("n2", force=True))
+    assert not await task._has_first_files(branch)

@@ -55,7 +55,8 @@ _AVOIDED_S: Final = 30.0
 _CHANGES_MAX: Final = 500
 #: Replicas that one call tells an agent to remove.
 _REMOVALS_MAX: Final = 100
-#: Finished logs that are copied at the same time. Further copies are deferred.
+#: Finished logs that are copied at the same time. Further copies are deferred. The logs for which
+#: answers wait have a limit of their own, with the same value.
 _COPIES_MAX: Final = 32
 #: A copy that only moves replicas apart begins while fewer copies run. A new zone concerns all
 #: logs, and they must not delay those that have a single replica.
@@ -122,8 +123,9 @@ class LogKeeper:
         #: By the id of a node with logs to send: the loop time of the first call that it has not
         #: answered with the status of each log that it writes.
         self._unanswered: dict[str, float] = {}
-        #: The ids of the logs with `LogOrder.holds_answers`.
+        #: The ids of the logs with `LogOrder.holds_answers`, and of the logs that they wait for.
         self._held = set[str]()
+        self._awaited = set[str]()
         self._checks = LogChecks()
         self._sequence = itertools.count()
         #: Makes the secrets of orders.
@@ -206,7 +208,9 @@ class LogKeeper:
         news = self._news
         self._news = {}
         changes: list[tuple[ChangeLog, int]] = []
-        copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
+        copied = {it for it in logs.busy if logs.rows[it].is_complete and logs.rows[it].joining}
+        copies = len(copied)
+        awaited_copies = len(copied & self._awaited)
         for log_id in [*itertools.islice(self._unchecked, _CHANGES_MAX)]:
             del self._unchecked[log_id]
             self._watched.add(log_id)
@@ -218,7 +222,7 @@ class LogKeeper:
         memory.doubted_logs = set()
         memory.logs_with_lost_data = {it for it in memory.logs_with_lost_data if it in logs.rows}
         self._watched.update(self._checks.running)
-        watched = sorted(self._watched | logs.busy)
+        watched = sorted(self._watched | logs.busy | self._awaited)
         self._watched = set()
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id))
@@ -228,8 +232,13 @@ class LogKeeper:
                 may_copy = copies < _WIDENED_MAX
             else:
                 may_copy = copies < _COPIES_MAX or bool(log.joining) or not log.is_complete
+            if log.is_complete and log.id in self._awaited:
+                may_copy |= awaited_copies < _COPIES_MAX
+                progress = progress._replace(is_awaited=True)
             new = planner.plan(known, progress, avoided, now_ms, may_copy=may_copy)
-            copies += log.is_complete and bool(new.joining) and not log.joining
+            if log.is_complete and new.joining and not log.joining:
+                copies += 1
+                awaited_copies += log.id in self._awaited
             if new != log:
                 changes.append((ChangeLog.to(new), 512))
             if is_crowded and not (may_copy or new.joining):
@@ -313,7 +322,7 @@ class LogKeeper:
 
     def _send_orders(self) -> None:
         machine = self._api.machine()
-        planner = LogPlanner(machine)
+        planner = LogPlanner(machine, self._api.copies_wanted, self._short_nodes())
         logs = machine.histories.logs
         orders = defaultdict(_Orders, {key: _Orders() for key in self._delivered})
         checked = self._checks.running
@@ -331,7 +340,7 @@ class LogKeeper:
             senders = log.in_sync.holders if log.behind else (log.writer,)
             if log.store and not (source or log.is_complete or any(map(machine.node, senders))):
                 self._start(log.id, partial(self._measure_orphan, log), _POLL_S)
-        self._held = self._find_held(planner)
+        self._update_held(planner)
         rooms = self._room_bytes({project_of_owner(logs.rows[it].owner) for it in logs.busy})
         self._unanswered = {
             key: it for key, it in self._unanswered.items() if key in orders and orders[key].sent
@@ -342,13 +351,13 @@ class LogKeeper:
             else:
                 self._deliver_if_due(node, each, rooms)
 
-    def _find_held(self, planner: LogPlanner) -> set[str]:
-        """Return the new value of `_held`. Without a fault, this reads no sandbox."""
-        nodes = [*self._api.machine().nodes()]
-        may_be_single = self._held or self._unchecked or self._api.memory.single_logs
-        if not (may_be_single or any(it.state is NodeState.SUSPECT for it in nodes)):
-            return set()
-        return {it for node in nodes for it in planner.held_logs(node.id, self._avoided)}
+    def _update_held(self, planner: LogPlanner) -> None:
+        histories = self._api.machine().histories
+        earlier = filter(None, map(histories.logs.rows.get, {it for _, it in histories.built_on}))
+        self._awaited = {
+            it.id for it in earlier if planner.awaits_copy(it, self._avoided.get(it.id, ()))
+        }
+        self._held = {later for later, it in histories.built_on if it in self._awaited}
 
     def _remover_of(self, log: LogRow, place: str) -> str:
         """Return the id of the node that removes a replica now; empty if none does."""

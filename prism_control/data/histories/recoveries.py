@@ -304,16 +304,28 @@ class Recoveries:
         first = machine.catalogue.rows.get(row.spec.image_object)
         if first is None or first.kind is not Kind.STEP:
             return first is None or _has_replica(machine, first)
-        stream = stream_until(first)
+        for step in _with_earlier_steps(machine, first):
+            if not await self._is_in_a_replica(step):
+                return False
+        return True
+
+    async def _is_in_a_replica(self, step: SavedRow) -> bool:
+        machine = self._api.machine()
+        stream = stream_until(step)
         log = log_of(machine, stream)
         if not _can_return(machine, log):
             return False
         summary = await self._read(replace(stream, last_step=None))
-        if summary.steps and summary.last_step >= first.step_number:
+        if summary.steps and summary.last_step >= step.step_number:
             return True
         if not log.is_complete and (writer := machine.node(log.writer)) is not None:
             raise _only_on(writer)
         return False
+
+
+def _with_earlier_steps(machine: Machine, step: SavedRow) -> list[SavedRow]:
+    """Return the snapshot of a step, and those of the steps on which it builds."""
+    return [it for it in (step, *machine.catalogue.bases_of(step)) if it.kind is Kind.STEP]
 
 
 def _needed_logs(machine: Machine, row: SandboxRow) -> dict[str, LogRow]:
@@ -322,7 +334,7 @@ def _needed_logs(machine: Machine, row: SandboxRow) -> dict[str, LogRow]:
     log_ids = {it.log_id for it in history.streams[:-1]} if history else set()
     first = machine.catalogue.rows.get(row.spec.image_object)
     if first is not None and first.kind is Kind.STEP:
-        log_ids.add(first.log_id)
+        log_ids.update(it.log_id for it in _with_earlier_steps(machine, first))
     return {it.id: it for it in map(machine.histories.logs.find, log_ids) if it is not None}
 
 

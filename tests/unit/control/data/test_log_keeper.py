@@ -1,7 +1,8 @@
 """What the leader concludes about the protection of steps from the answers of a node."""
 
+import math
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -12,9 +13,11 @@ from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.histories import log_keeper
 from prism_control.node import findings
 from prism_control.scheduler.logs import LogPlanner
+from prism_control.state import commands as c
 from prism_control.state.logs import STORE, ChangeLog
-from tests.rigs.state_builders import Driver
-from tests.unit.control.state.histories import first_log, three_nodes
+from prism_control.state.nodes import OBJECT_STORE_LABEL
+from tests.rigs.state_builders import Driver, register
+from tests.unit.control.state.histories import first_log, running, three_nodes, wake_on_n3
 
 SENT = {"n2": {"segments": 1, "has_caught_up": True}}
 
@@ -29,7 +32,17 @@ class Keeper(log_keeper.LogKeeper):
         api.leader_term.return_value = 1
         api.clock.now_ms = lambda: driver.now_ms
         api.submit_all = AsyncMock(side_effect=lambda it: driver.run(*(each for each, _ in it)))
-        super().__init__(api, tuple, self.metrics)
+        self.short_nodes = set[str]()
+        super().__init__(api, lambda: self.short_nodes, self.metrics)
+
+    async def holds_answers(self) -> bool:
+        """Make two passes. Return whether the order for the latest log holds its answers."""
+        with patch.object(self, "_start"):
+            for _ in range(2):
+                await self._plan()
+                self._send_orders()
+        *_, log = self.driver.machine.histories.logs.rows.values()
+        return self._order_to_send(log, self.driver.machine.find_node(log.writer)).holds_answers
 
     async def hear(self, **fields: Any) -> float:
         """Let the writer answer with a status. Return the metric of the lag."""
@@ -115,3 +128,58 @@ async def test_logs_that_are_put_back_do_not_keep_others_from_their_turn(
     waiting.update(dict.fromkeys(("waits", "put-back")))
     await keeper.hear()
     assert [*waiting] == ["put-back"]
+
+
+@pytest.fixture
+def builder() -> Keeper:
+    """s1 runs on n3, and builds on a complete log that only n2 still has."""
+    state = running()
+    wake_on_n3(state, is_replicated=True)
+    state.run(ChangeLog.to(replace(first_log(state), is_complete=True, size_bytes=9)))
+    return Keeper(state, AsyncMock())
+
+
+async def test_answers_wait_for_an_earlier_log_only_while_a_node_has_room_for_it(
+    builder: Keeper,
+) -> None:
+    builder.short_nodes.add("n3")
+    assert not await builder.holds_answers()
+    builder.short_nodes.clear()
+    assert await builder.holds_answers()
+    log = first_log(builder.driver)
+    builder.driver.run(ChangeLog.to(replace(log, holders=("n2", *log.joining), joining=())))
+    assert not await builder.holds_answers()
+
+
+async def test_answers_wait_for_an_earlier_log_that_other_sandboxes_still_write() -> None:
+    state = running()
+    wake_on_n3(state, is_replicated=True)
+    state.run(register("n1", incarnation="i2"))
+    keeper = Keeper(state, AsyncMock())
+    assert not await keeper.holds_answers()
+    state.run(c.LoseNode("n2", "i1", 0))
+    assert await keeper.holds_answers()
+
+
+async def test_a_log_for_which_answers_wait_does_not_queue_behind_other_copies(
+    builder: Keeper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_keeper, "_COPIES_MAX", 1)
+    logs = builder.driver.machine.histories.logs
+    earlier = first_log(builder.driver)
+    logs.put(replace(earlier, id="log-other", joining=("n3",)))
+    await builder.holds_answers()
+    assert logs.rows[earlier.id].joining == ("n3",)
+
+
+async def test_a_log_for_which_answers_wait_goes_to_a_node_while_the_store_fails(
+    builder: Keeper,
+) -> None:
+    state = builder.driver
+    state.run(c.RemoveNode("n1"), register("n2", labels=((OBJECT_STORE_LABEL, "bucket"),)))
+    await builder.holds_answers()
+    log = first_log(state)
+    assert log.joining == (f"{STORE}bucket",)
+    vars(builder)["_avoided"][log.id] = dict.fromkeys(log.joining, math.inf)
+    await builder.holds_answers()
+    assert first_log(state).joining == ("n3",)

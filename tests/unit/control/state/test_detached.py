@@ -7,24 +7,14 @@ from prism_control.state import commands as c
 from prism_control.state.histories import DetachSandboxes, ResumeHistory
 from prism_control.state.model import IDLE_TIMEOUT, ObservedState, SandboxState, is_asleep
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
-from prism_control.state.nodes import SNAPSHOTS_LABEL
-from prism_control.state.objects import Kind
 from prism_control.state.results import Ok, Refused
 from tests.rigs.state_builders import MIB, Driver, create, register, report, reports, restored
-from tests.unit.control.state.histories import first_log, start
+from tests.unit.control.state.histories import first_log, running, wake_on_n3
 
 START = c.StartSandbox("", b"", "s1")
 STOP = c.StopSandbox("", b"", "s1")
 LOSE = c.LoseNode("n1", "i1", 0)
 DETACH = DetachSandboxes("n1", ("s1",))
-
-
-def running(version: int = c.DETACHES_VERSION) -> Driver:
-    """Return a state in which s1 runs on n1, whose log goes to n2."""
-    state = Driver()
-    state.run(c.RaiseVersion(version), register(labels=((SNAPSHOTS_LABEL, ""),)), register("n2"))
-    start(state, "s1")
-    return state
 
 
 @pytest.fixture
@@ -100,23 +90,6 @@ def test_a_disk_that_has_moved_stays_while_no_place_has_the_log_of_its_stop(stat
     assert not state.sandbox().node_id
 
 
-def wake_on_n3(state: Driver, *, is_replicated: bool) -> None:
-    """Let s1 recover from its step 5. Its first log is on n1 and n2, and its second on n3."""
-    (stream,) = state.machine.histories.rows["s1"].streams
-    step = state.save(
-        "snapshot://s1-step-5",
-        kind=Kind.STEP,
-        sandbox_id="s1",
-        stream=stream.id,
-        log_id=stream.log_id,
-    )
-    state.run(LOSE, register("n3", labels=((SNAPSHOTS_LABEL, ""),)))
-    state.place("s1", "n3")
-    ends = ((stream.id, 5),)
-    epoch = state.sandbox().epoch
-    state.run(ResumeHistory("s1", epoch, ends, 5, step.reference, is_replicated=is_replicated))
-
-
 @pytest.mark.parametrize(
     ("version", "is_replicated", "earlier_step"),
     [(2, True, None), (c.DETACHES_VERSION, False, None), (c.DETACHES_VERSION, True, 5)],
@@ -139,6 +112,19 @@ def test_the_disk_stays_while_no_other_place_has_the_log_that_it_builds_on() -> 
     assert state.sandbox().node_id == "n3"
     state.run(register("n2"), detach)
     assert not state.sandbox().node_id
+
+
+def test_a_stream_builds_on_nothing_if_a_node_says_that_the_earlier_one_is_empty() -> None:
+    state = running()
+    wake_on_n3(state, is_replicated=True)
+    assert len(restored(state.machine).histories.built_on) == 1
+    first, second = state.machine.histories.rows["s1"].streams
+    state.report(ObservedState.READY)
+    state.run(c.LoseNode("n3", "i1", 0))
+    assert not state.machine.histories.built_on
+    state.place("s1", "n2")
+    state.run(ResumeHistory("s1", state.sandbox().epoch, ((second.id, 6), (first.id, -1))))
+    assert state.machine.histories.rows["s1"].steps_below(second) == []
 
 
 def test_the_disk_stays_if_it_has_run_since_the_backup_of_the_control_plane(state: Driver) -> None:
