@@ -127,7 +127,7 @@ context.toml: line 1: is UTF-16, not UTF-8 text; save it as UTF-8
 | `.dockerignore` | File names can have any encoding. |
 | secret | Line ends within the value stay as they are. |
 | files for `cp`, `COPY` and data sets; a build's secret that is mounted as a file; `--secret-file` | They are bytes, which Prism does not decode. |
-| script in a sandbox | Linux needs LF, and no byte order mark. If the script is the command, the error names the cause. If a shell starts it, the shell may say only `not found`. |
+| script in a sandbox | Linux needs LF, and no byte order mark. If the script is the command, the error names the cause. If a shell command begins with the script's path, a warning names CRLF. Otherwise the shell may say only `not found`. |
 """
 
 

@@ -68,12 +68,37 @@ bool may_be_script(const char *name)
     return strchr(name, '.') || (strchr(name, '/') && !strstr(name, "/bin/"));
 }
 
-void warn_about_line_ends(const char *file)
+/* `is_direct`: our own execve() starts the file, so its error explains a missing interpreter. */
+static void warn(const char *file, bool is_direct)
 {
     char line[HEAD_BYTES + 1];
     if (!read_first_line(file, line) || !starts_with(line, "#!") || !strchr(line, '\r'))
         return;
+    const char *name = line + 2 + strspn(line + 2, " \t");
+    bool is_name_broken = name[strcspn(name, " \t\r")] == '\r';
     /* Others, such as "perl -w" and "env -S node", treat CR as a space. */
-    if (strstr(line, "sh ") || (strstr(line, "/env ") && !strstr(line, " -")))
+    if (is_name_broken ? !is_direct : strstr(line, "sh ") || (strstr(line, "/env ") && !strstr(line, " -")))
         dprintf(STDERR_FILENO, "prism: %.400s: " HAS_CRLF "\n", file);
+}
+
+void warn_about_line_ends(const char *file)
+{
+    warn(file, true);
+}
+
+void warn_about_shell_command(char *const *argv)
+{
+    size_t length = strlen(argv[0]);
+    if (length < 2 || strcmp(argv[0] + length - 2, "sh") != 0 || !argv[1] || !argv[2] ||
+        (strcmp(argv[1], "-c") != 0 && strcmp(argv[1], "-lc") != 0))
+        return;
+    /* Only the first word: before a later one, the command may repair the script. */
+    char file[HEAD_BYTES];
+    length = strcspn(argv[2], " \t\n;&|<>");
+    if (length >= sizeof file)
+        return;
+    memcpy(file, argv[2], length);
+    file[length] = 0;
+    if (strchr(file, '/') && may_be_script(file))
+        warn(file, false);
 }

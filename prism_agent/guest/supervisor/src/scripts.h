@@ -16,4 +16,7 @@ bool may_be_script(const char *name);
  * execve() succeeds for such a file, and the interpreter then fails for its argument. */
 void warn_about_line_ends(const char *file);
 
+/* Warn in the same way if `argv` is like `sh -c "./run.sh …"`. The shell says only "not found". */
+void warn_about_shell_command(char *const *argv);
+
 #endif

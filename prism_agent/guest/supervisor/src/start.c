@@ -149,6 +149,7 @@ static void execute(char **argv, char **env)
     char file[PATH_MAX];
     if (argv[0][0] == 0)
         fail_exec("''", ENOENT);
+    warn_about_shell_command(argv);
     /* Commands such as `sh` and `python3` start without further system calls. */
     bool is_checked = may_be_script(argv[0]);
     if (strchr(argv[0], '/')) {

@@ -116,7 +116,11 @@ async def test_script_that_cannot_run_names_the_cause(
             result = await agent.run("sb-scripts", [program], env={"PATH": "/bin:/"})
             assert result.code != 0
             assert cause in result.stderr, program
-    assert (await agent.run("sb-scripts", ["/good.sh"])).stderr == b""
+    for command in ("/crlf", "/option.sh a; true", "/env.sh|true"):
+        result = await agent.run("sb-scripts", ["sh", "-c", command])
+        assert result.stderr.count(b"CRLF line ends") == 1, command
+    for argv in (["/good.sh"], ["sh", "-c", "/good.sh /crlf"]):
+        assert (await agent.run("sb-scripts", argv)).stderr == b""
     missing = await agent.run("sb-scripts", ["/none.sh"])
     assert missing.stderr == b"prism: /none.sh: No such file or directory\n"
 
