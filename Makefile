@@ -250,7 +250,8 @@ compare-api: install-dev ## Send the same requests to Docker and to prismctl doc
 compare-builds: install-dev ## Build Dockerfiles with Prism and with Docker, and compare, as root: make compare-builds ONLY=copy SEED=2.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.run --seed $(SEED) $(OPTIONS) $(ONLY)
 
-compare-compose: install-dev ## Read compose files with Prism and with docker-compose, and compare: make compare-compose FILES=DIRECTORY.
+compare-compose: ## Read compose files with Prism and with docker-compose, and compare: make compare-compose FILES=DIRECTORY.
+	@deploy/install.sh compose
 	$(BIN)/python -m tests.compose.compare --seed $(SEED) $(OPTIONS) $(FILES)
 
 ##@ The console, the site and the benchmarks

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 
 kind=${1:-run}
 packages=""
-purpose=$kind # `fuzz` and `clouds` need more than `dev`
+purpose=$kind # `fuzz`, `clouds` and `compose` need more than `dev`
 case $kind in run | test | lint) ;; *) kind=dev ;; esac
 
 need() { # need PACKAGE COMMAND…: adds the package to the list if the command fails.
@@ -138,7 +138,7 @@ extract_compose() {
   echo "install: downloading docker-compose"
   scratch=$(mktemp -d)
   if timeout 120 micromamba create -q -y -r "$scratch" -p "$scratch/compose" -c conda-forge \
-    docker-compose=5.5.1 >/dev/null 2>&1; then
+    docker-compose=5.5.1 </dev/null >/dev/null 2>&1 && [ -x "$scratch/compose/bin/docker-compose" ]; then
     install -m 755 "$scratch/compose/bin/docker-compose" .venv/bin/
   else
     echo "install: docker-compose: not available, so \`make compare-compose\` cannot run"
@@ -277,6 +277,8 @@ if is_owners_sudo; then
   find . -name '.?*' -prune -o -name build -prune -o -name '*.py' -printf '%h/__pycache__\0' |
     sort -zu | as_owner xargs -0r mkdir -p
 fi
+# The first download may have failed, or micromamba was installed later.
+[ "$purpose" != compose ] || extract_compose
 # No test needs this package, which has 35 MB.
 if [ "$purpose" = fuzz ] && ! .venv/bin/python -c 'import atheris' 2>/dev/null; then
   as_owner .venv/bin/python -m pip install -q --disable-pip-version-check --no-deps atheris==3.0.0

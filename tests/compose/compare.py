@@ -27,7 +27,17 @@ from prism_client.compose.model import ComposeError, Project
 from prism_client.compose.reader import parse_project, read_project
 from tests.compose.generate import VARIABLES, write_project
 
-RESULTS: Final = ("same", "refused by both", "refused by Prism", "refused by Docker", "different")
+#: Docker Compose takes a last line `NAME` without a line end for the value of a variable without a
+#: name. Prism reads it like any other line, so Docker gets the line end, and runs again.
+_WITH_LINE_END: Final = "same only if Docker gets a last line end"
+RESULTS: Final = (
+    "same",
+    _WITH_LINE_END,
+    "refused by both",
+    "refused by Prism",
+    "refused by Docker",
+    "different",
+)
 #: A file or a directory, and the environment in which both programs read it.
 Case = tuple[Path, Mapping[str, str]]
 
@@ -70,7 +80,7 @@ def run_docker(case: Case) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         ("docker-compose", *arguments, "config", "--format=json"),
         cwd=path.parent if arguments else path,
-        env={**environment, "PATH": os.environ["PATH"]},
+        env={**environment, "PATH": os.environ["PATH"], "DOCKER_HOST": "unix:///nonexistent"},
         capture_output=True,
         encoding="utf-8",
         errors="replace",
@@ -79,15 +89,22 @@ def run_docker(case: Case) -> subprocess.CompletedProcess[str]:
     )
 
 
+def run_docker_with_line_ends(case: Case) -> subprocess.CompletedProcess[str]:
+    """Run `docker-compose config` with a last line end in each env file of a project."""
+    saved = {each: each.read_bytes() for each in case[0].rglob("*.env")}
+    try:
+        for file, content in saved.items():
+            file.write_bytes(content + b"\n")
+        return run_docker(case)
+    finally:
+        for file, content in saved.items():
+            file.write_bytes(content)
+
+
 def compare(case: Case, done: subprocess.CompletedProcess[str]) -> tuple[str, str]:
     """Return one of RESULTS, and its explanation. `done` is Docker's run."""
     path, environment = case
-    refusal = done.stderr.strip().splitlines()[-1] if done.returncode else ""
-    printed = {} if refusal else json.loads(done.stdout)
-    services = printed.get("services", {})
-    # Docker Compose makes one of a last line without `=` and without a line end.
-    if any("" in each.get("environment", {}) for each in services.values()):
-        refusal = "a variable has no name, so Docker cannot create the container"
+    refusal = f"no message\n{done.stderr}".strip().splitlines()[-1] if done.returncode else ""
     try:
         with (
             mock.patch.dict(os.environ, HOME=VARIABLES["HOME"]),  # for ~ in paths
@@ -99,6 +116,17 @@ def compare(case: Case, done: subprocess.CompletedProcess[str]) -> tuple[str, st
         return "refused by both" if refusal else "refused by Prism", error.message
     if refusal:
         return "refused by Docker", refusal
+    same = "same"
+    printed = json.loads(done.stdout)
+    if path.is_dir() and any(
+        "" in it.get("environment", {}) for it in printed["services"].values()
+    ):
+        same = _WITH_LINE_END
+        done = run_docker_with_line_ends(case)
+        if done.returncode:
+            return "different", f"Docker refuses it with last line ends: {done.stderr}"
+        printed = json.loads(done.stdout)
+    services = printed["services"]
     try:
         theirs = parse_project([done.stdout], Path("/"), VARIABLES, profiles=["*"])
     except ComposeError as error:
@@ -119,7 +147,7 @@ def compare(case: Case, done: subprocess.CompletedProcess[str]) -> tuple[str, st
         for key in sorted(left.keys() | right.keys())
         if left.get(key) != right.get(key)
     ]
-    return "different" if differences else "same", "\n    ".join(differences)
+    return "different" if differences else same, "\n    ".join(differences)
 
 
 def program_missing() -> str:
@@ -128,10 +156,10 @@ def program_missing() -> str:
     Older versions read some files differently, and Debian's are older.
     """
     if shutil.which("docker-compose"):
-        version = subprocess.check_output(("docker-compose", "version", "--short"), text=True)
+        version = subprocess.getoutput("docker-compose version --short")
         if version.startswith(("5.", "dev")):  # the build of conda-forge has no number
             return ""
-    return "needs docker-compose 5, which `make install-dev` gets if micromamba is installed"
+    return "needs docker-compose 5, which `make compare-compose` gets if micromamba is installed"
 
 
 def generated(count: int, seed: int, top: Path) -> Iterator[Case]:
