@@ -32,7 +32,11 @@ _INTEGER: Final = re.compile(r"[-+]?(?:(0[0-7]+)|0x[0-9a-f]+|0o[0-7]+|0b[01]+|0|
 _FLOAT: Final = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:e[-+]?[0-9]+)?")
 #: A longer scalar stays a text, even if it looks like a number.
 _NUMBER_LENGTH_MAX: Final = 300
-#: A text is parsed again for each key such as the one in `{a:}`, up to this many characters in all.
+#: An anchor or an alias, with the characters that Docker Compose allows in its name.
+_ANCHOR: Final = re.compile(r"[&*](?:(?![,:\[\]{}])[!-~])+")
+#: Stands for a character that libyaml does not allow in such a name, with its code.
+_ENCODED: Final = "_--{:02x}--_"
+#: A text is parsed again after each call of `_respell`, up to this many characters in all.
 _REPEATED_CHARACTERS_MAX: Final = 2**21
 TOO_MANY: Final = "the file has too many or too deeply nested values"
 
@@ -72,6 +76,10 @@ class _Composer(Composer):
         event = self.peek_event()
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)
+        elif event.anchor not in self.anchors:
+            name = re.sub(r"_--([2-7][0-9a-f])--_", lambda it: chr(int(it[1], 16)), event.anchor)
+            problem = f"there is no anchor {shorten(name)}; put a text that begins with * in quotes"
+            raise YamlError(event.start_mark, f"is not YAML: {problem}")
         if self._depth > DEPTH_MAX:
             raise YamlError(event.start_mark, TOO_MANY)
         node: Any = super().compose_node(parent, index)
@@ -105,14 +113,10 @@ def parse(text: str, tags: frozenset[str] = frozenset()) -> list[Any]:
             line = lines[mark.line] if mark and mark.line < len(lines) else ""
             column = mark.column if mark else 0
             repeated += len(text)
-            # libyaml needs a space after the colon in `{a:}`. YAML and Docker Compose do not.
-            if (
-                not mark
-                or not line.startswith((":,", ":]", ":}"), column)
-                or repeated > _REPEATED_CHARACTERS_MAX
-            ):
+            respelled = _respell(error, line, column)
+            if not mark or respelled == line or repeated > _REPEATED_CHARACTERS_MAX:
                 raise YamlError(mark, f"is not YAML: {_explain(error, line[column:])}") from None
-            lines[mark.line] = f"{line[:column]}: {line[column + 1 :]}"
+            lines[mark.line] = respelled
             text = "".join(lines)
         except yaml.reader.ReaderError as error:
             number = text.count("\n", 0, text.find(chr(error.character))) + 1
@@ -120,6 +124,17 @@ def parse(text: str, tags: frozenset[str] = frozenset()) -> list[Any]:
             raise YamlError(None, f"line {number}: {problem}") from None
         except UnicodeEncodeError:
             raise YamlError(None, "is not UTF-8 text") from None
+
+
+def _respell(error: yaml.MarkedYAMLError, line: str, column: int) -> str:
+    """Return the line of an error, with another spelling for valid YAML that libyaml refuses."""
+    if line.startswith((":,", ":]", ":}"), column):  # as in `{a:}`
+        return f"{line[:column]}: {line[column + 1 :]}"
+    is_name = error.context in ("while scanning an anchor", "while scanning an alias")
+    if is_name and error.context_mark and (found := _ANCHOR.match(line, error.context_mark.column)):
+        name = re.sub(r"[^\w-]", lambda it: _ENCODED.format(ord(it[0])), found[0][1:])
+        return line[: found.start() + 1] + name + line[found.end() :]
+    return line
 
 
 def _explain(error: yaml.MarkedYAMLError, rest: str) -> str:

@@ -9,6 +9,7 @@ import posixpath
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
@@ -256,7 +257,26 @@ class Loader:
         keys = ("services", name)
         inherited = _without(inherited, document.replaced, scope, keys)
         merged: dict[str, Any] = _merge(inherited, values, keys)
+        _warn_about_lost_values(values, merged, scope, f"services.{name}")
         return merged
+
+
+def _warn_about_lost_values(own: Any, merged: Any, scope: Scope, where: str) -> None:
+    """Warn if an inherited value wins. Docker skips an entry that an earlier service has too."""
+    for keys in _PAIRS:
+        place = ".".join((where, *keys))
+        given, result = (
+            reduce(lambda it, key: (it or {}).get(key), keys, each) for each in (own, merged)
+        )
+        if not given:
+            continue
+        values = to_pairs(result, place)
+        scope.variables.warnings.extend(
+            f"{place}.{name} keeps its inherited value, as in Docker, because `extends` has "
+            "already replaced this one: extend the service that has it"
+            for name, value in to_pairs(given, place).items()
+            if values.get(name) != value
+        )
 
 
 def _count_values(value: Any) -> int:

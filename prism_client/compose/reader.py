@@ -60,7 +60,8 @@ def read_project(
             root = directory = _resolve(path.parent)
             known = find_variables(directory, Path(), environment)
         scope = Scope(directory, root if directory.is_relative_to(root) else directory, known)
-        return _load_project(files, scope, name, profiles)
+        link = _name_as_typed(path if os.path.isdir(path) else path.parent, environment)
+        return _load_project(files, scope, name, profiles, link if directory == root else "")
     except ComposeFileError:
         raise
     except ComposeError as error:
@@ -99,13 +100,31 @@ def _resolve(directory: Path) -> Path:
         raise ComposeFileError(f"{directory}: {error.strerror}") from None
 
 
+def _name_as_typed(directory: Path, environment: Mapping[str, str]) -> str:
+    """Return the name of a directory in the path that the user has typed, which can be a link."""
+    current = environment.get("PWD", "")
+    if not directory.is_absolute() and os.path.realpath(current) == os.getcwd():
+        directory = current / directory
+    return os.path.basename(os.path.abspath(directory))
+
+
 def _load_project(
-    files: Sequence[str | Path], scope: Scope, name: str, profiles: Collection[str]
+    files: Sequence[str | Path],
+    scope: Scope,
+    name: str,
+    profiles: Collection[str],
+    typed_name: str = "",
 ) -> Project:
     texts = [("", it) if isinstance(it, str) else (str(it), read_file(it)) for it in files]
     known = scope.variables
     warnings = known.warnings
     name = name or known.values.get(_PROJECT_VARIABLE) or _read_name(texts, known)
+    # The names of volumes begin with the project's name, so a link must not change it.
+    if not name and typed_name.lower() not in ("", scope.directory.name.lower()):
+        warnings.append(
+            f"the project is named after the directory {scope.directory.name}, but Docker names "
+            f"it after the link {typed_name}: set `name` in the compose file"
+        )
     name = name or scope.directory.name
     docker_name = re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
     known = Expander({**known.values, _PROJECT_VARIABLE: docker_name}, warnings)

@@ -5,11 +5,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from prism_client.compose.model import ComposeError
+from prism_contract.limits import ARGUMENT_BYTES_MAX
 
 #: Variables that are nested deeper, as in `${A:-${B}}`, are an error.
 _DEPTH_MAX: Final = 30
-#: It is an error if variables expand a text to more characters.
-_TEXT_MAX: Final = 64 * 1024
+#: It is an error if variables expand a text to more characters. Linux passes no longer variable.
+_TEXT_MAX: Final = ARGUMENT_BYTES_MAX
 _START: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{(?:([A-Za-z_]\w*)(:?[-?+])?)?)", re.ASCII)
 
 

@@ -36,6 +36,8 @@ def web(environment: str) -> str:
         web("[A=b?c]"),
         web("{UNSET:, A: b?c, OTHER:}"),
         "x-1: &a old\nx-2: &a b?c\n" + web("{A: *a}"),
+        "x-1: &a.b b?c\nx-2: &a_b old\n" + web("{A: *a.b}"),
+        "x-é: &.a/e b?c\n" + web("\n      A: *.a/e # é"),
         "x-1: &a b?c\n---\n" + web("{A: *a}"),
         "\ufeff# é\r\n" + web("{UNSET:, A: b?c}").replace("\n", "\r\n"),
         '{\n\t"services": {\n\t\t"web": {"image": "host", "environment": {"A": "b?c"}}}}',
@@ -57,6 +59,7 @@ def test_yaml_that_docker_reads_is_read(tmp_path: Path, text: str) -> None:
             b"#\nx-a: !override {b: !reset c}",
             "line 2: Docker reads !reset",
         ),
+        ("compose.override.yaml", b"#\nx: *.txt", "line 2: is not YAML: there is no anchor '.txt'"),
         (".env", "A=1".encode("utf-16"), "line 1: is UTF-16"),
         (".env", b"A=1\nB C=2\n", "line 2: use NAME=VALUE"),
         ("a.env", b"A=1\nB='a\n\xe9'\n", "line 3: is not UTF-8"),
@@ -79,6 +82,7 @@ def test_an_error_begins_with_the_file_and_the_line(
     [
         ("a.env", b"# \xe9\r\nA=1 # \xe9\r\nB='2' # \xe9\r\n", {"A": "1", "B": "2"}),
         ("a.env", b'\xef\xbb\xbfA=\xc2\xa0"\\0101"\r\nSET\r\n', {"A": "A", "SET": "x"}),
+        ("a.env", b"A=1\nSET", {"A": "1", "SET": "x"}),
         ("a.env", b"A='a\r\nb'\r\nB=${U:-{{a}}}", {"A": "a\r\nb", "B": "{{a}}"}),
         (
             "{path: a.env, format: raw}",
@@ -149,3 +153,36 @@ def test_a_variable_in_a_list_cannot_be_reset(tmp_path: Path) -> None:
     project = read(tmp_path, files)
     assert env_of(project) == {"A": "1"}
     assert "services.web.environment.A: its tag has no effect" in project.warnings[0]
+
+
+def test_a_variable_can_expand_to_100_kb(tmp_path: Path) -> None:
+    value = "x" * 100_000
+    assert env_of(read(tmp_path, {"compose.yaml": web("[A=$B]")}, B=value)) == {"A": value}
+
+
+@pytest.mark.parametrize(("value", "expected", "warnings"), [(1, "2", 1), (2, "2", 0), (3, "3", 0)])
+def test_a_warning_names_the_value_that_a_chain_of_extends_loses(
+    tmp_path: Path, value: int, expected: str, warnings: int
+) -> None:
+    text = web("{A: 1}") + (
+        "  second: {extends: web, environment: {A: 2}}\n"
+        f"  third: {{extends: second, environment: {{A: {value}}}}}\n"
+    )
+    project = read(tmp_path, {"compose.yaml": text})
+    assert project.services[2].options["env"] == {"A": expected}
+    assert len(project.warnings) == warnings
+    assert all(each.startswith("services.third.environment.A keeps") for each in project.warnings)
+
+
+def test_a_warning_says_that_a_link_does_not_name_the_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not read(tmp_path / "shop", {"compose.yaml": _WEB}).warnings
+    link = tmp_path / "current"
+    link.symlink_to("shop")
+    monkeypatch.chdir(link)
+    for path in (link, link / "compose.yaml", Path()):
+        project = read_project(path, variables={"PWD": str(link)})
+        assert project.name == "shop"
+        assert "after the link current" in project.warnings[0]
+    assert not read_project(link, name="shop", variables={}).warnings
