@@ -36,6 +36,7 @@ _NUMBER_LENGTH_MAX: Final = 300
 _ANCHOR: Final = re.compile(r"[&*](?:(?![,:\[\]{}])[!-~])+")
 #: Stands for a character that libyaml does not allow in such a name, with its code.
 _ENCODED: Final = "_--{:02x}--_"
+_CODE: Final = re.compile(r"_--([2-7][0-9a-f])--_")
 #: A text is parsed again after each call of `_respell`, up to this many characters in all.
 _REPEATED_CHARACTERS_MAX: Final = 2**21
 TOO_MANY: Final = "the file has too many or too deeply nested values"
@@ -77,7 +78,7 @@ class _Composer(Composer):
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)
         elif event.anchor not in self.anchors:
-            name = re.sub(r"_--([2-7][0-9a-f])--_", lambda it: chr(int(it[1], 16)), event.anchor)
+            name = _CODE.sub(lambda it: bytes.fromhex(it[1]).decode(), event.anchor or "")
             problem = f"there is no anchor {shorten(name)}; put a text that begins with * in quotes"
             raise YamlError(event.start_mark, f"is not YAML: {problem}")
         if self._depth > DEPTH_MAX:
