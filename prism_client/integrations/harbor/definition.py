@@ -134,7 +134,7 @@ class TaskDefinition(BaseEnvironment):
             **harbor_variables.to_env_dict(),
             **legacy_log_mount_env_vars(self._mounts, host_value="source"),
         }
-        files = [first, *map(Path, self._compose_files), last]
+        files: list[str | Path] = [first, *map(Path, self._compose_files), last]
         name = to_project_name(self.environment_name)
         project = parse_project(files, self.environment_dir, variables, name=name)
         services = [
