@@ -482,7 +482,7 @@ async def test_all_names_of_a_file_that_a_container_has_removed_are_removed(tmp_
     (tmp_path / "b").hardlink_to(tmp_path / "a")
     root = pb.FileInfo(type=pb.FILE_TYPE_DIRECTORY, mode=0o755)
     files = [pb.FileInfo(path=f"/app/{name}", type=pb.FILE_TYPE_REGULAR) for name in "ab"]
-    answers = [None, root, Mock(files=files), root, Mock(files=[])]
+    answers = [None, root, pb.ListFilesResponse(files=files), root, pb.ListFilesResponse()]
     bind = Bind(Mock(call=AsyncMock(side_effect=answers)), pb.Sandbox(), str(tmp_path), "/app", [])
     with patch("prism_client.aio.binds.run_copy", return_value=Mock(failed=0)):
         await bind.push()

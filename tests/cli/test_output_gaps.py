@@ -22,7 +22,6 @@ from prism_client.integrations.mcp import expose_at_gateway
 from prism_client.integrations.mcp.tools import Tools
 from prism_gateway.e2b.envd import processes
 from prism_gateway.e2b.envd.call import SandboxCall
-from prism_gateway.e2b.envd.connect import get_bytes
 from prism_gateway.rest.calls import Call
 from prism_gateway.rest.routes import read_routes
 from prism_gateway.rest.sockets import SocketCall
@@ -82,7 +81,7 @@ async def e2b(it: Reader, **fields: object) -> None:
     call = SandboxCall(SandboxRef(it.connection, "web"), user="")
     async for message in processes.start(call, {"process": {"cmd": "work"}, **fields}):
         for name in (data := message["event"].get("data", {})):
-            it.show(get_bytes(data, name))
+            it.show(data[name])
 
 
 async def e2b_terminal(it: Reader) -> None:

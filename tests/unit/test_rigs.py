@@ -35,7 +35,7 @@ def test_rigs_and_benchmarks_take_only_rigs_from_the_tests() -> None:
     assert not [
         (file, name)
         for file, name in imports_of("tests/rigs", "bench")
-        if not name.startswith(("tests.rigs.", "tests.needs", "bench."))
+        if not f"{name}.".startswith(("tests.rigs.", "tests.needs", "bench."))
     ]
 
 
