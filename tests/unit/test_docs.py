@@ -89,7 +89,7 @@ def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None
         assert any(program in example for example in examples)
 
 
-@pytest.mark.parametrize(("name", "example"), [("README.md", "crash"), ("docs/README.md", "steps")])
+@pytest.mark.parametrize(("name", "example"), [("README.md", "hello"), ("docs/README.md", "steps")])
 def test_a_front_page_begins_with_an_example_that_tests_run(name: str, example: str) -> None:
     text = (ROOT / name).read_text(encoding="utf-8")
     program = re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)[0]
