@@ -39,6 +39,10 @@ def _submit(page: Page, action: str) -> None:
     page.get_by_role("dialog").wait_for(state="detached")
 
 
+def _asks_before_leaving(page: Page) -> bool:
+    return not page.evaluate("dispatchEvent(new Event('beforeunload', {cancelable: true}))")
+
+
 def _upload(page: Page, *names: str) -> None:
     files: Any = [{"name": it, "mimeType": "text/plain", "buffer": b"new"} for it in names]
     page.locator("input[type=file]").set_input_files(files)
@@ -106,6 +110,7 @@ def test_editor_shows_a_conflict(page: Page, served: Gateway, sandbox: Sandbox) 
     _submit(page, "Save")
     click(page, "a.txt")
     editor.fill("mine")
+    wait_for("the editor to guard its text", lambda: _asks_before_leaving(page))
     # A draft stays based on the version from which it began.
     page.evaluate("location.hash = '#/sandboxes'")
     page.get_by_text("are not saved").wait_for()
@@ -140,7 +145,6 @@ def test_upload_asks_before_it_replaces(page: Page, served: Gateway, sandbox: Sa
 
 
 def test_upload_outlives_its_tab(page: Page, served: Gateway, sandbox: Sandbox) -> None:
-    asks = "!dispatchEvent(new Event('beforeunload', {cancelable: true}))"
     held: list[Route] = []
     page.route("**/files?*ifMissing=true", lambda route: held.append(route))
     page.goto(f"/#/sandboxes/{sandbox.id}/files")
@@ -151,14 +155,14 @@ def test_upload_outlives_its_tab(page: Page, served: Gateway, sandbox: Sandbox) 
     page.get_by_role("meter", name="large").wait_for()
     while not held:
         page.evaluate("0")  # lets Playwright call the handler
-    assert page.evaluate(asks)
+    assert _asks_before_leaving(page)
     # A file that appears during the upload is not replaced without a question either.
     served.call("PUT", _file(sandbox, "large"), b"old")
     held[0].continue_()
     click(page, "Replace")
     page.get_by_label("Uploads").wait_for(state="detached")
     assert served.call("GET", _file(sandbox, "large")).body == b"new"
-    assert not page.evaluate(asks)
+    wait_for("the end of the upload", lambda: not _asks_before_leaving(page))
 
 
 def test_links_open_their_targets(page: Page, served: Gateway, sandbox: Sandbox) -> None:
@@ -186,6 +190,7 @@ def test_times_and_the_idle_timeout_can_be_set(page: Page, served: Gateway) -> N
     click(page, "Create")
     page.get_by_text("for 2 h: stops, and keeps its files").wait_for()
     page.get_by_text("Last activity").wait_for()
+    page.get_by_text("Ready", exact=True).first.wait_for()  # the menu changes until then
     assert served.call("GET", "sandboxes/idle").json["spec"]["ttl"] == "5400s"
     _choose(page, "idle", "Change the idle timeout…")
     expect(page.get_by_label("When idle, the sandbox")).to_have_value("ON_IDLE_STOP")
@@ -253,7 +258,7 @@ def test_crash_stays_in_the_events(page: Page, served: Gateway) -> None:
         node = served.call("GET", "nodes/test-node").json
         return "lastLossTime" in node and node["state"] == "NODE_STATE_READY"
 
-    served.call("POST", "nodes/test-node:crash", {"downtime": "5s"})
+    served.call("POST", "nodes/test-node:crash", {"downtime": "20s"})
     wait_for("the return of the node", has_returned, timeout_s=120)
     page.goto("/")
     page.get_by_role("row").filter(has_text="Was lost, is back").wait_for()
