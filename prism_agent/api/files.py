@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -25,7 +25,13 @@ from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.history.histories import or_pending
 from prism_contract import limits
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.errors import (
+    AlreadyExistsError,
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+    WrongStateError,
+)
 from prism_contract.names import generate_id, validate_request_id
 from prism_contract.repeats import FileChange
 from prism_contract.rpc.chunks import Chunk
@@ -39,6 +45,8 @@ _Response = TypeVar(
     "_Response",
     bound=sandbox_pb2.FileInfo | sandbox_pb2.RemoveFileResponse | sandbox_pb2.WriteArchiveResponse,
 )
+#: Gives a received file its path.
+_Finish = Callable[[], Coroutine[Any, Any, sandbox_pb2.FileInfo]]
 #: A larger mode is refused, so a request cannot set setuid, setgid or the sticky bit.
 _MODE_MAX: Final = 0o777
 #: A Timestamp can hold dates up to the year 9999, but the kernel uses 64 bits of nanoseconds.
@@ -155,9 +163,36 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             check_attributes(first.attributes)
             check_condition(first)
             modified_ns = _modified_ns(first)
-            lock = self._condition_locks.setdefault(first.sandbox, asyncio.Lock())
-            write = partial(_write_file, first, request_iterator, modified_ns, lock)
+
+            async def write(call: Files) -> sandbox_pb2.FileInfo:
+                finish = await _receive_file(first, request_iterator, modified_ns, call)
+                if has_condition(first):
+                    return await self._finish_if(first, call, finish)
+                return await _despite_hang_up(finish)
+
             return await self._change(first, context, ("write", first.path), write)
+
+    async def _finish_if(
+        self, request: sandbox_pb2.WriteFileRequest, call: Files, finish: _Finish
+    ) -> sandbox_pb2.FileInfo:
+        """Finish a write if its condition holds."""
+
+        async def once(work: _Finish) -> sandbox_pb2.FileInfo:
+            # With a gate, only the history knows whether a recovery has kept an earlier attempt.
+            if self._sandboxes.histories.gate(request.sandbox) is not None:
+                return await work()
+            return await self._once(request, work, "finish", request.path)
+
+        async def refuse(error: PrismError) -> sandbox_pb2.FileInfo:
+            raise error
+
+        async with self._condition_locks.setdefault(request.sandbox, asyncio.Lock()):
+            try:
+                await require_condition(request, call)
+            except (AlreadyExistsError, WrongStateError) as conflict:
+                # An attempt that has lost its client may have made this change itself.
+                return await once(partial(refuse, conflict))
+            return await _despite_hang_up(partial(once, finish))
 
     async def ListFiles(
         self, request: sandbox_pb2.ListFilesRequest, context: Context
@@ -239,13 +274,12 @@ def _or_pending(context: Context) -> AbstractAsyncContextManager[None]:
     return contextlib.nullcontext() if left_s is None else or_pending(left_s / 2)
 
 
-async def _write_file(
+async def _receive_file(
     first: sandbox_pb2.WriteFileRequest,
     rest: AsyncIterator[sandbox_pb2.WriteFileRequest],
     modified_ns: int | None,
-    condition_lock: asyncio.Lock,
     call: Files,
-) -> sandbox_pb2.FileInfo:
+) -> _Finish:
     try:
         file = await call.create(first.path)
     except NotFoundError:
@@ -267,13 +301,13 @@ async def _write_file(
         if request.HasField("modify_time"):
             modified_ns = _modified_ns(request)
         await _write(file, request)
-    async with condition_lock if has_condition(first) else contextlib.nullcontext():
-        if has_condition(first):
-            await require_condition(first, call)
-        # Finish even if the client hangs up. A virtual machine interrupts a call soon after its
-        # end, which could leave a file half overwritten.
-        finishing = file.finish(mode, modified_ns, first.attributes)
-        return await join(asyncio.get_running_loop().create_task(finishing))
+    return partial(file.finish, mode, modified_ns, first.attributes)
+
+
+async def _despite_hang_up(finish: _Finish) -> sandbox_pb2.FileInfo:
+    # A virtual machine interrupts a call soon after its end, which could leave a file half
+    # overwritten.
+    return await join(asyncio.get_running_loop().create_task(finish()))
 
 
 def _check_mode(mode: int) -> None:

@@ -165,6 +165,11 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_loss_ms: int = 0
 
     @property
+    def ignores_write_conditions(self) -> bool:
+        """Whether its agent is too old for `if_sha256` and `if_missing`, and would just write."""
+        return self.version == "0.1.0"
+
+    @property
     def awaits_uncordon(self) -> bool:
         """Whether an operator has cordoned or drained it. Only an operator may end that."""
         return self.cordoned_by_operator or bool(self.drain_ms)

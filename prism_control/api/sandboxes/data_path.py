@@ -18,6 +18,7 @@ from prism_contract.backoff import Backoff
 from prism_contract.errors import (
     NodeUnreachableError,
     NoLeaderError,
+    NotServedError,
     PermissionDeniedError,
 )
 from prism_contract.rpc.call_end import CallEnd
@@ -87,6 +88,12 @@ def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
         )
 
 
+def _check_knows_condition(request: sandbox_pb2.WriteFileRequest, node: NodeRow | None) -> None:
+    """Refuse a conditional write that the agent of its node would take for a plain one."""
+    if (request.if_sha256 or request.if_missing) and node and node.ignores_write_conditions:
+        raise NotServedError("a conditional write", f"upgrade prism-agent on node {node.name}")
+
+
 def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
     """Return the implementation of a method that the agent of the sandbox serves.
 
@@ -126,6 +133,8 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
         kept = KeptRequests(request, rest) if rest is not None and may_repeat else None
 
         def send(row: SandboxRow) -> AsyncGenerator[bytes, None]:
+            if name == "WriteFile":
+                _check_knows_condition(request, self._api.machine().node(row.node_id))
             requests = request
             if rest is not None:
                 requests = chain(request, rest) if kept is None else kept.read()

@@ -69,6 +69,9 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
         node = self._api.machine().node(row.node_id)
         if node is None or row.state not in _GRANTED:
             raise gone_error(row) or state_error(row, "READY")
+        grant = pb.Grant(node_id=node.id, node_name=node.name, epoch=row.epoch)
+        if node.ignores_write_conditions and not request.port:
+            return grant  # without a secret, the calls pass a control node, which checks them
         wanted = agent_pb2.AddGrantRequest(
             name=me.name,
             project=row.project,
@@ -81,7 +84,6 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
         )
         agent = agent_pb2_grpc.NodeGrantServiceStub(self._api.channel_to(node))
         added = await call_agent(agent.AddGrant(wanted, **call_options(AGENT_TIMEOUT_S)), node.name)
-        grant = pb.Grant(node_id=node.id, node_name=node.name, epoch=row.epoch)
         if len(added.secret) == SECRET_BYTES and 0 < added.direct_port <= _PORT_MAX:
             grant.secret = added.secret
             grant.address = node.address

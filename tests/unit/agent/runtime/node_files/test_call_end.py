@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.files import FileService
 from prism_agent.runtime.node_files.call import FileCall
+from prism_contract.errors import AlreadyExistsError, NotFoundError
 from tests.rigs.waiting import WAIT_S, until
 
 
@@ -58,3 +59,30 @@ async def test_a_hang_up_after_the_last_data_lets_the_write_finish() -> None:
     with pytest.raises(asyncio.CancelledError):
         await writing
     assert finished.is_set()
+
+
+async def test_a_conditional_write_does_not_conflict_with_its_own_lost_attempt() -> None:
+    info = sandbox_pb2.FileInfo(path="/f")
+
+    async def requests(request_id: str) -> AsyncIterator[sandbox_pb2.WriteFileRequest]:
+        yield sandbox_pb2.WriteFileRequest(
+            sandbox="sb", path="/f", if_missing=True, request_id=request_id
+        )
+
+    async def finish(*_: object) -> sandbox_pb2.FileInfo:
+        writing.cancel()
+        await asyncio.sleep(0)
+        return info
+
+    sandboxes = MagicMock(histories=Mock(gate=lambda _: None, find=lambda _: None))
+    sandboxes.open_files.return_value.__aexit__.return_value = False
+    call = sandboxes.open_files.return_value.__aenter__.return_value
+    call.create.return_value = AsyncMock(finish=finish)
+    call.describe.side_effect = [NotFoundError(""), info, info]
+    service = Mock(wraps=FileService)(sandboxes)
+    writing = asyncio.get_running_loop().create_task(service.WriteFile(requests("one"), Mock()))
+    with pytest.raises(asyncio.CancelledError):
+        await writing
+    assert await service.WriteFile(requests("one"), AsyncMock()) == info
+    with pytest.raises(AlreadyExistsError):
+        await service.WriteFile(requests("two"), AsyncMock())

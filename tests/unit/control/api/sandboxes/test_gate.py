@@ -10,17 +10,20 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
+from prism.direct.v1.direct_pb2 import CreateGrantRequest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import (
     DeadlineError,
     NodeUnreachableError,
+    NotServedError,
     SandboxGoneError,
     WrongStateError,
 )
 from prism_contract.reasons import BY_SANDBOX
 from prism_control.api.access.rules import ROLES
 from prism_control.api.images.service import ImageServicer
+from prism_control.api.sandboxes.grants import GrantServicer
 from prism_control.api.sandboxes.kept_requests import KeptRequests
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.api.snapshots.service import SnapshotServicer
@@ -197,3 +200,17 @@ async def test_the_next_node_gets_all_of_an_upload_or_nothing() -> None:
     assert [it async for it in kept.read()] == [first, b"1", b"2", bytes(300_000)]
     assert isinstance((await reading)[0], asyncio.CancelledError)
     assert not kept.take_back()
+
+
+@pytest.mark.parametrize("condition", [{"if_missing": True}, {"if_sha256": "0" * 64}])
+async def test_no_conditional_write_reaches_an_agent_that_ignores_conditions(
+    leader: Leader, condition: dict[str, Any]
+) -> None:
+    assert leader.machine.find_node("n1").version == "0.1.0"
+    request = pb.WriteFileRequest(sandbox="sb-1", path="/f", **condition)
+    context: Any = SimpleNamespace(**vars(CALL), leave_encoded=Mock())
+    with pytest.raises(NotServedError, match="upgrade prism-agent"):
+        await leader.sandboxes.WriteFile(_each(request), context)
+    grants = GrantServicer(leader.api, None)
+    grant = await grants.CreateGrant(CreateGrantRequest(sandbox="sb-1"), CALL)
+    assert (grant.node_id, grant.secret) == ("n1", b"")
