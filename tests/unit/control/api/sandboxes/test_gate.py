@@ -213,4 +213,5 @@ async def test_no_conditional_write_reaches_an_agent_that_ignores_conditions(
         await leader.sandboxes.WriteFile(_each(request), context)
     grants = GrantServicer(leader.api, None)
     grant = await grants.CreateGrant(CreateGrantRequest(sandbox="sb-1"), CALL)
-    assert (grant.node_id, grant.secret) == ("n1", b"")
+    assert grant.node_id == "n1"
+    assert not grant.secret
