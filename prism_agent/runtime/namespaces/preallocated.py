@@ -121,13 +121,13 @@ class PreallocatedResources:
         """Return the name of a cgroup with `DEFAULT_LIMITS`; empty if none is ready."""
         return self._ready_cgroups.popleft() if self._ready_cgroups else ""
 
-    def take_directory(self, directory: Path) -> tuple[int, int]:
+    def take_directory(self, directory: Path, disk_bytes: int) -> tuple[int, int]:
         """Create a sandbox's directory, from the one that is ready if possible. Thread-safe.
 
         Returns:
             Two descriptors. The first is the listening control socket, to be passed to the
-            supervisor. The second is the mount of the new disk, which has the default size, or -1
-            if the directory has no mounted disk.
+            supervisor. The second is the mount of the new disk, or -1 if no disk of this size was
+            ready.
 
         Raises:
             OSError: The directory cannot be created, for example because the disk is full.
@@ -144,6 +144,11 @@ class PreallocatedResources:
                 self._listener = -1
                 disk = self._disk
                 self._disk = -1
+                if disk >= 0 and disk_bytes != DEFAULT_DISK_BYTES:
+                    # Before the rename, or the sandbox would keep it if the agent is killed.
+                    os.close(disk)
+                    disk = -1
+                    (self._directory / DISK).unlink()
                 if listener >= 0:
                     self._directory.rename(directory)
                     return listener, disk

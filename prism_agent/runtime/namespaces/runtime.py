@@ -46,7 +46,6 @@ from prism_agent.runtime.limits import (
 )
 from prism_agent.runtime.namespaces.guest import DescriptorChannel, NamespaceGuest
 from prism_agent.runtime.namespaces.preallocated import (
-    DEFAULT_DISK_BYTES,
     DEFAULT_LIMITS,
     PreallocatedResources,
 )
@@ -244,7 +243,7 @@ class NamespaceRuntime(CgroupRuntime):
         limits = start.limits
         directory = self._journal.directory(record.sandbox_id)
         with LaunchDescriptors() as descriptors:
-            listener, disk = self._preallocated.take_directory(directory)
+            listener, disk = self._preallocated.take_directory(directory, limits.disk_bytes)
             settings = [f"argument={SUPERVISOR.name}", "argument=supervise"]
             settings.append(f"argument={descriptors.add(listener)}")
             settings.append(self._prepare_disk(start, descriptors, disk))
@@ -276,16 +275,10 @@ class NamespaceRuntime(CgroupRuntime):
         Args:
             start: The parameters of the start.
             descriptors: The launcher's descriptors. This method adds the disk.
-            mounted: Descriptor of the mounted new disk, which has the default size; or -1.
+            mounted: Descriptor of the mounted new disk; or -1.
         """
-        size_bytes = start.limits.disk_bytes
-        path = start.disks.writable_disk
-        if mounted >= 0 and size_bytes != DEFAULT_DISK_BYTES:
-            os.close(mounted)
-            path.unlink()
-            mounted = -1
         if mounted < 0:
-            mounted = self._disks.open(path, size_bytes)
+            mounted = self._disks.open(start.disks.writable_disk, start.limits.disk_bytes)
         return f"disk={descriptors.add(mounted)}"
 
     def _settings(self, start: Start) -> Iterator[str]:

@@ -18,6 +18,7 @@ from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.runtime import cgroup_runtime
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.namespaces import runtime as namespaces
+from prism_agent.runtime.namespaces.preallocated import DEFAULT_DISK_BYTES, PreallocatedResources
 from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
@@ -92,6 +93,19 @@ async def test_a_start_without_a_log_closes_its_control_socket(
     assert open_files() <= before
 
 
+def test_a_sandbox_never_has_a_ready_disk_of_another_size(tmp_path: Path) -> None:
+    """It would keep that disk if the agent were killed during its start."""
+    disks = Mock(create=lambda path, _: path.touch(), mount=lambda path: os.open(path, os.O_RDONLY))
+    resources = PreallocatedResources(Path(), None, tmp_path / "ready", Mock(), disks)
+    vars(resources)["_launchers"].append(Mock())
+    for name, size_bytes in (("same", DEFAULT_DISK_BYTES), ("smaller", DEFAULT_DISK_BYTES // 2)):
+        resources._create_missing()  # noqa: SLF001
+        listener, disk = resources.take_directory(tmp_path / name, size_bytes)
+        assert (tmp_path / name / DISK).exists() == (disk >= 0) == (name == "same")
+        for each in {listener, disk} - {-1}:
+            os.close(each)
+
+
 async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,7 +114,7 @@ async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
     resources = Mock(
         take_launcher=Mock(return_value=launcher),
         take_cgroup=Mock(return_value=""),
-        take_directory=lambda _: os.pipe(),
+        take_directory=lambda *_: os.pipe(),
     )
     monkeypatch.setattr(namespaces, "PreallocatedResources", Mock(return_value=resources))
     monkeypatch.setattr(namespaces, "SystemView", MagicMock())
