@@ -168,8 +168,8 @@ KINDS: Final = (
         "compare-compose",
         20,
         check=_compose_missing,
-        # The seed is fixed, so that only a change can fail it. The full form takes other seeds.
-        short=Short(0.4, lambda _: ("OPTIONS=--count 100", "SEED=1"), is_in_each_run=True),
+        # It has the default seed, so only a change can fail it. The full form takes other seeds.
+        short=Short(0.4, lambda _: ("OPTIONS=--count 100",), is_in_each_run=True),
         paths=("tests/compose/", "prism_client/compose/", "prism_formats/yaml_nodes.py"),
     ),
     Kind(

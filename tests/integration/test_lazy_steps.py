@@ -202,6 +202,7 @@ async def test_a_recovery_repeats_the_data_that_only_one_node_has(
             await has_recovered(lab, sandbox, 1)
         lab.switch(node, "deaf").unlink()
         assert (await sandbox.exec(f"touch a; {_DIGEST}")).stdout == digest
+        await replicated(lab.prism, sandbox)  # answers did not wait while the peer was cordoned
         assert log_bytes(lab, peer) > 45 * _MIB
 
 

@@ -103,8 +103,8 @@ class StepAppender:
         #: Whether the next end is a stop that the owner expects, and that loses only programs.
         self.is_at_rest = False
         self._is_privileged = spec.privileged
-        #: The last known `Changes.has_containers`. Until a read tells, any machine may have them.
-        self._has_containers = spec.runtime == "vm"
+        #: The last known `Changes.has_containers`.
+        self.has_containers = False
         self._last_losses = b""
         #: The number of the last step that has files, or -1.
         self.files_number = -1
@@ -131,7 +131,7 @@ class StepAppender:
         """Append steps that share their files. Return their gap, if any. Blocking."""
         done = 0
         if changes.has_containers is not None:
-            self._has_containers = changes.has_containers
+            self.has_containers = changes.has_containers
         try:
             while self.unstored:
                 flags = segment.LACKS_TEXT | self._origin_flag(self.unstored[0])
@@ -180,7 +180,7 @@ class StepAppender:
         elif (response := pending.response) is not None and redactor.is_complete:
             is_kept = len(response) <= _RESPONSE_BYTES_MAX and redactor.data(response) == response
             result = calls_pb2.StoredResult(response=response if is_kept else None)
-        machine_loss = Loss(is_privileged=self._is_privileged, has_containers=self._has_containers)
+        machine_loss = Loss(is_privileged=self._is_privileged, has_containers=self.has_containers)
         loss = msgspec.structs.replace(machine_loss, has_start_command=self.has_start_command)
         if orphans := self.programs.orphans:
             loss |= Loss(programs=(*redactor.programs(self.programs._replace(commands=orphans)),))

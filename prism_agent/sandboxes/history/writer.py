@@ -43,6 +43,7 @@ from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
 from prism_contract.reasons import has_trait
 from prism_contract.threads import join
+from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -118,6 +119,11 @@ class StepWriter:
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
         self._project = handle.record.wanted.project
         self.appender = StepAppender(handle.record.sandbox_id, handle.spec, self._project)
+        # Until a read tells, a sandbox may have containers if its runtime allows them.
+        runtime = node.state.runtimes.get(handle.record.runtime or handle.spec.runtime)
+        self.appender.has_containers = (
+            runtime is not None and Capability.PRIVILEGED in runtime.capabilities
+        )
         recovery = handle.record.wanted.recovery
         #: None unless the sandbox is restorable.
         self.listener: StepListener | None = None
