@@ -99,6 +99,7 @@ def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) ->
     server.settled = server.interrupted = server.helper = server.restarts = server.terminal = False
     handle.execs.listed.return_value = [Mock(record=server, lost=False)]
     state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
+    state.runtimes = {}
     recorder = Recorder(Mock(state=state), handle)
     recorder.listener = recorder.writer.listener = gate = OutputGate(state, recorder)
     recorder.started(has_new_disk=False, is_resumed=True)

@@ -116,6 +116,7 @@ async def test_a_turn_does_not_trust_an_older_list_of_the_files_in_memory(
 ) -> None:
     monkeypatch.setattr(programs, "_list_memory_files", AsyncMock(return_value=None))
     state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
+    state.runtimes = {}
     writer = StepWriter(Mock(state=state), _handle(Phase.READY), has_head=False)
     writer.add(PendingStep(history_pb2.Step(kind=history_pb2.STEP_KIND_TURN), "disk"))
     await writer.losses.update(writer.appender, writer.unread)
