@@ -160,7 +160,7 @@ def main(
     docker_host: Annotated[str, typer.Option(help="A running Docker daemon to compare with.")] = "",
     scale: Annotated[float, typer.Option(min=0, help="A factor for the larger inputs.")] = 1,
     minutes: Annotated[float, typer.Option(min=0, help="The time for all turns.")] = 5,
-    turns: Annotated[int, typer.Option(min=1, help="The least number of turns.")] = 1,
+    turns: Annotated[int, typer.Option(min=1, help="The least number of turns.")] = 3,
 ) -> None:
     """Time each job through each interface. The exit status is 1 if one fails or is wrong."""
     if os.geteuid():
@@ -172,6 +172,7 @@ def main(
     chosen_inputs = _split(inputs, ("small", "usual", "tenfold", "many"), "--inputs")
     cases = list(make_cases(chosen_jobs, chosen_inputs, scale))
     os.environ["PYTHONPATH"] = environment()["PYTHONPATH"]
+    os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # else each prismctl may compile its modules again
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
     rows: list[Row] = []
     failures: list[str] = []

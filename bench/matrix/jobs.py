@@ -32,14 +32,14 @@ for number in range(count):
 """
 #: Sends as many zeros as each client asks for. It prints a line when it listens.
 SERVER: Final = """
-import socketserver, sys
-class Handler(socketserver.StreamRequestHandler):
-    def handle(self):
-        self.wfile.write(bytes(int(self.rfile.readline() or 0)))
-socketserver.ThreadingTCPServer.request_queue_size = 128
-server = socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Handler)
+import socket, sys, threading
+def serve(connection):
+    with connection, connection.makefile("rb") as request:
+        connection.sendall(bytes(int(request.readline() or 0)))
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])), backlog=128)
 print("listening", flush=True)
-server.serve_forever()
+while True:
+    threading.Thread(target=serve, args=(server.accept()[0],)).start()
 """
 
 
