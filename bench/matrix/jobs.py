@@ -312,6 +312,7 @@ class Patch(Job):
         for place in self.places:
             place.shell(
                 "mkdir -p repo/src repo/.git; cd repo; echo 'ref: refs/heads/main' >.git/HEAD; "
+                r"(printf 'DIRC\0\0\0\2'; head -c 24 /dev/zero) >.git/index; "
                 f"seq -f '**/f%g' 2 2 {2 * self.size} >.gitignore; "
                 f"for each in $(seq {self.size}); do echo $each >src/f$each; done"
             )

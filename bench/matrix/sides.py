@@ -39,6 +39,7 @@ from typing import Any, Final, TypeVar
 import httpx
 
 from prism_client import AsyncPrism, Prism, Sandbox
+from prism_contract.limits import MIB
 
 Argv = Sequence[str]
 _Result = TypeVar("_Result")
@@ -133,7 +134,7 @@ class Sdk(Side):
         return self.sandbox.exec(text, session=session, check=True).stdout.encode()
 
     def feed(self, argv: Argv, data: bytes) -> bytes:
-        return self.sandbox.exec(argv, stdin=data, check=True).stdout.encode()
+        return self.sandbox.exec(argv, input=data, check=True).stdout.encode()
 
     def lines(self, argv: Argv) -> int:
         return sum(1 for _ in self.sandbox.start_exec(argv).lines())
@@ -345,7 +346,9 @@ class Rest(Side):
         return self.run(argv).count(b"\n")
 
     def write(self, path: str, data: bytes) -> None:
-        self._call("PUT", f"{self._path}/files", params={"path": path}, content=data)
+        # In parts, because httpx copies the rest of its buffer after each `send`.
+        parts = (data[start : start + MIB] for start in range(0, len(data), MIB))
+        self._call("PUT", f"{self._path}/files", params={"path": path}, content=parts)
 
     def read(self, path: str) -> bytes:
         return self._call("GET", f"{self._path}/files", params={"path": path}).content
