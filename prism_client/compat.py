@@ -3,26 +3,14 @@
 import asyncio
 import sys
 from collections.abc import Awaitable
-from importlib import import_module
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 if sys.version_info >= (3, 11):
     from asyncio import TaskGroup
 else:
     from taskgroup import TaskGroup
 
-if TYPE_CHECKING:
-    import tomllib
-else:
-
-    def __getattr__(name: str) -> object:
-        """Import the parser for TOML at its first use. Without a context file, there is none."""
-        if name != "tomllib":
-            raise AttributeError(name)
-        return import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
-
-
-__all__ = ["TaskGroup", "tomllib", "wait_for"]
+__all__ = ["TaskGroup", "wait_for"]
 
 Result = TypeVar("Result")
 

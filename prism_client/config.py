@@ -9,6 +9,7 @@ authority.
 
 import json
 import os
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -270,7 +271,10 @@ def _read_context_file() -> dict[str, Any]:
         raise _unreadable(f"{path}: {error.strerror}") from None
     except TextFileError as error:
         raise _unreadable(error.message) from None
-    from prism_client.compat import tomllib
+    if sys.version_info >= (3, 11):
+        import tomllib
+    else:
+        import tomli as tomllib
 
     try:
         context = tomllib.loads(text)
