@@ -1,6 +1,7 @@
 """A sandbox starts from a step as from an image: its data comes later, from any replica."""
 
 import asyncio
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,11 @@ def chunk_bytes(lab: HistoryLab, node: str) -> int:
 
 
 def log_bytes(lab: HistoryLab, node: str) -> int:
-    return sum(it.stat().st_size for it in lab.switch(node, "steps").glob("log-*/*"))
+    total = 0
+    for path in lab.switch(node, "steps").glob("log-*/*"):
+        with contextlib.suppress(FileNotFoundError):  # a file that has arrived is renamed
+            total += path.stat().st_size
+    return total
 
 
 async def test_going_back_copies_no_data(tmp_path: Path) -> None:
@@ -202,8 +207,8 @@ async def test_a_recovery_repeats_the_data_that_only_one_node_has(
             await has_recovered(lab, sandbox, 1)
         lab.switch(node, "deaf").unlink()
         assert (await sandbox.exec(f"touch a; {_DIGEST}")).stdout == digest
-        await replicated(lab.prism, sandbox)  # answers did not wait while the peer was cordoned
-        assert log_bytes(lab, peer) > 45 * _MIB
+        # The answer may be early, because the new log had no second place during the cordon.
+        wait_for("the peer has the data twice", lambda: log_bytes(lab, peer) > 45 * _MIB)
 
 
 async def test_a_write_waits_until_the_earlier_log_has_a_second_copy_again(tmp_path: Path) -> None:
