@@ -136,7 +136,11 @@ async def has_recovered(cluster: Cluster, sandbox: AsyncSandbox, count: int) -> 
         found = await asyncio.to_thread(cluster.control.call, "GetSandbox", sandbox=sandbox.id)
         return bool(found.recoveries == count and found.HasField("ready_time"))
 
-    await until(runs)
+    try:
+        await until(runs)
+    except TimeoutError as error:
+        error.add_note(str(cluster.control.call("GetSandbox", sandbox=sandbox.id)))
+        raise
 
 
 async def drain(cluster: Cluster, sandbox: AsyncSandbox, count: int) -> None:

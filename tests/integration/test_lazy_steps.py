@@ -24,6 +24,18 @@ _MUTE_ONE_LOG = """
 send_any = Sender._send
 Sender._send = lambda self, it: held(send_any, "mute-" + self._log.id)(self, it)
 """
+#: For agents: only the writer of a log answers in time, and it has just got a new order.
+_UNSURE_WRITER = """
+from prism_agent.api.steps import StepService
+share = StepService.ShareStep
+async def share_unsure(self, request, context):
+    if request.step.log.key != self._logs.public_key:
+        await asyncio.sleep(5)
+    response = await share(self, request, context)
+    response.is_sent = False
+    return response
+StepService.ShareStep = share_unsure
+"""
 
 
 async def large_step(lab: HistoryLab) -> tuple[AsyncSandbox, str, str, str]:
@@ -175,6 +187,17 @@ async def move(lab: HistoryLab, sandbox: AsyncSandbox, count: int) -> str:
     await asyncio.to_thread(lab.control.call, "DrainNode", node=old)
     await has_recovered(lab, sandbox, count)
     return (await sandbox.info()).node
+
+
+async def test_a_drain_copies_no_data_although_the_other_replica_answers_late(
+    tmp_path: Path, store: ObjectStore | None
+) -> None:
+    async with HistoryLab(tmp_path, store, 60, prelude=_UNSURE_WRITER) as lab:
+        sandbox, _, _, _ = await large_step(lab)
+        node = await move(lab, sandbox, 1)
+        assert chunk_bytes(lab, node) < 2 * _MIB
+        for name in lab.agents:
+            lab.switch(name, "deaf").unlink()
 
 
 async def test_a_step_reads_the_data_of_earlier_logs_only_when_it_is_needed(

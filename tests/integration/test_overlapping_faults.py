@@ -134,8 +134,8 @@ from prism_control.data.histories import steps
 collector._NAMES_S = 0.2
 steps._STEP_SNAPSHOT_TTL_MS = 5000
 with_replicas = steps.with_replicas
-async def load_all(*arguments):  # as if the log were damaged
-    files = await with_replicas(*arguments)
+async def load_all(*arguments, **options):  # as if the log were damaged
+    files = await with_replicas(*arguments, **options)
     files.loads_all = bool(files.earlier)
     return files
 steps.with_replicas = load_all

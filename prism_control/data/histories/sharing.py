@@ -53,9 +53,17 @@ async def locate_step(api: ApiContext, row: SavedRow, node: NodeRow) -> image_pb
 
 
 async def with_replicas(
-    api: ApiContext, log: LogRow, files: steps_pb2.StepFiles, node: NodeRow
+    api: ApiContext,
+    log: LogRow,
+    files: steps_pb2.StepFiles,
+    node: NodeRow,
+    *,
+    is_sent: bool = False,
 ) -> steps_pb2.StepFiles:
     """Add to `files` all replicas that a node can read, the best first, and return it.
+
+    With `is_sent`, the caller knows that the writer has sent the step to its replicas. The writer
+    itself forgets that for a moment with each new order, and a drain brings several.
 
     Raises:
         PrismError: There is no such step, it has no files, or no replica with it can be reached.
@@ -80,7 +88,7 @@ async def with_replicas(
     if (trusted := found.get(node.id, found.get(log.writer))) is not None:
         files.entries = trusted.entries
     if found.keys() == {log.writer} and node.id != log.writer:
-        is_sent = log.is_complete or found[log.writer].is_sent
+        is_sent |= log.is_complete or found[log.writer].is_sent
         files.loads_all = not (is_sent and any(it != log.writer for it in log.in_sync.holders))
     if log.is_damaged or any(it.may_lack_data for it in found.values()):
         files.loads_all = True  # a restore must fail before it discards the sandbox's files

@@ -252,7 +252,9 @@ async def make_snapshot(
         step = step._replace(earlier=below.reference)
 
     async def save(node: NodeRow) -> None:
-        files = await with_replicas(api, step.log, step.for_node(machine, node), node)
+        files = step.for_node(machine, node)
+        # A recovery has waited for the copies of its step.
+        files = await with_replicas(api, step.log, files, node, is_sent=is_recovery)
         await _save(api, step, files, node, pulling, is_recovery=is_recovery)
 
     ready = [it for it in nodes.values() if it.state is NodeState.READY]
