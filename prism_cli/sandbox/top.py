@@ -13,6 +13,7 @@ from prism_cli.sandbox.usage import COLUMNS, Meter
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.output import write_list, write_live_tables
+from prism_cli.watching import despite_outages
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.regions import tag_of_sandbox
@@ -70,7 +71,7 @@ def top(
         if watch:
             if names:
                 run(meter.check_names())
-            rounds = iterate(meter.watch(every or _EVERY_S_DEFAULT))
+            rounds = despite_outages(lambda: iterate(meter.watch(every or _EVERY_S_DEFAULT)), every)
             write_live_tables(settings.format, rounds, COLUMNS, attrgetter("name"))
         else:
             measurements = run(meter.measure())

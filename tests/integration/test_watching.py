@@ -12,7 +12,13 @@ from tests.rigs.waiting import wait_for
 
 
 @pytest.mark.parametrize(
-    ("command", "text"), [("info", "Leader:"), ("node ls", "STATE"), ("control-node ls", "LEADER")]
+    ("command", "text"),
+    [
+        ("info", "Leader:"),
+        ("node ls", "STATE"),
+        ("control-node ls", "LEADER"),
+        ("--request-timeout=2s sandbox top", "MEMORY"),
+    ],
 )
 def test_a_watch_reports_an_outage_and_continues(command: str, text: str, tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
