@@ -4,9 +4,7 @@ Bash is not the default: `true` needs 3.9 ms of CPU time in it instead of 1.5 ms
 would mean different things in different images.
 """
 
-from typing import Final
-
-_CHOOSE: Final = 'command -v bash >/dev/null && exec bash "$@"\nexec /bin/sh "$@"'
+from prism_contract.shells import CHOOSE_SHELL
 
 
 def bash_or_sh(*arguments: str, before: str = "") -> list[str]:
@@ -19,4 +17,4 @@ def bash_or_sh(*arguments: str, before: str = "") -> list[str]:
         arguments: The arguments for the shell, such as "-c" and a script.
         before: A script that sh runs first, such as "exec 2>&1".
     """
-    return ["/bin/sh", "-c", f"{before}\n{_CHOOSE}", "sh", *arguments]
+    return ["/bin/sh", "-c", f"{before}\n{CHOOSE_SHELL}", "sh", *arguments]

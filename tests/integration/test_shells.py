@@ -18,9 +18,17 @@ async def test_bash_runs_a_text_if_it_is_asked_for(prism: AsyncPrism) -> None:
         assert (await sandbox.exec("echo $0 $#")).stdout == "/bin/sh 0\n"
 
 
+async def test_bash_gets_the_variables_whose_names_dash_drops(prism: AsyncPrism) -> None:
+    script = "echo $0 $#; printenv a.b my-var"
+    async with prism.create(env={"a.b": "it's $1"}) as sandbox:
+        for options in ({"bash": True}, {"session": "main"}):
+            result = await sandbox.exec(script, env={"my-var": "2"}, **options)
+            assert result.stdout == "bash 0\nit's $1\n2\n", options
+
+
 async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:
     async with prism.create("busybox:1") as sandbox:
-        result = await sandbox.exec("echo $0 $#; exit 4", bash=True)
+        result = await sandbox.exec("echo $0 $#; exit 4", bash=True, env={"a.b": "1"})
         assert result.exit_code == 4
         assert result.stdout == "/bin/sh 0\n"
         assert result.stderr == ""

@@ -16,6 +16,7 @@ from prism_agent.runtime.guest import ExecChannel, ExecFiles
 from prism_agent.sandboxes.execs.context import ExecContext
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_agent.sandboxes.execs.variables import keep_variables
 from prism_contract.errors import DiskFullError, PrismError, QueueFullError
 from prism_contract.reasons import BY_SANDBOX
 
@@ -102,7 +103,8 @@ def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext
         directory = context.user.home + start.cwd[1:]
     elif start.cwd:
         directory = posixpath.join(directory, start.cwd)
-    return protocol.encode_spec(directory, start.argv[:], env, context.user.encode())
+    argv = keep_variables(start.argv[:], env)
+    return protocol.encode_spec(directory, argv, env, context.user.encode())
 
 
 def _flags(record: ExecRecord, start: sandbox_pb2.ExecStart) -> int:

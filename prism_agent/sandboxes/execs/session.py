@@ -19,6 +19,7 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.execs.context import ExecContext
+from prism_agent.sandboxes.execs.variables import unusual_variables
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import KIB, MIB
 from prism_contract.names import is_shell_name, validate_name
@@ -198,8 +199,7 @@ def in_session(
         )
         lines.append(f"__prism_{name}={word}")
     lines.append(" ".join(("unset __prism_script", *parts)))
-    variables = {**context.environment, **start.env}
-    unusual = [f"{name}={it}" for name, it in variables.items() if not is_shell_name(name)]
+    unusual = unusual_variables({**context.environment, **start.env})
     changed = sandbox_pb2.ExecStart()
     changed.CopyFrom(start)
     changed.ClearField("cwd")
