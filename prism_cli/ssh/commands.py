@@ -90,6 +90,7 @@ def proxy(
 ) -> None:
     """Serve SSH on standard input and output. ssh runs this command as its ProxyCommand."""
     require_unix("prismctl ssh")
+    _import_asyncssh()
     import asyncio
     from dataclasses import replace
 
@@ -103,3 +104,19 @@ def proxy(
         settings, project=project or settings.project, region=region or settings.region
     )
     asyncio.run(serve(settings.client_config(), name))
+
+
+def _import_asyncssh() -> None:
+    """Import asyncssh without its search for the optional libraries liboqs and nettle.
+
+    The search runs ldconfig, gcc and ld for each connection. A pipe between two processes of one
+    user needs none of the algorithms in these libraries.
+    """
+    import ctypes.util
+
+    find_library = ctypes.util.find_library
+    ctypes.util.find_library = lambda name: None  # noqa: ARG005
+    try:
+        import asyncssh  # noqa: F401
+    finally:
+        ctypes.util.find_library = find_library

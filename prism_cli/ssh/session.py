@@ -18,10 +18,10 @@ from prism_cli.terminal.errors import format_error, print_message, printable
 from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.operations import commands
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.results import OutputLostError
-from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
 from prism_contract.causes import ALL_RECOVERIES
@@ -80,7 +80,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         super().__init__(self._start, self._serve_files, sftp_version=3, allow_scp=True)
         self._connection = connection
         self._sandbox_record = sandbox
-        self._sandbox = AsyncSandbox(connection, sandbox)
+        self._sandbox = SandboxRef(connection, sandbox)
         self._files = files
         self._file_server: SandboxFiles | None = None
         #: The task that keeps the sandbox from being idle during an SFTP session.
@@ -156,7 +156,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         """Run an idle command, so that an open SFTP session keeps the sandbox from being idle."""
         with contextlib.suppress(PrismError), send_known_recoveries(ALL_RECOVERIES):
             async with commands.start(
-                reference_of(self._sandbox),
+                self._sandbox,
                 "read line",
                 stdin=True,
                 on_disconnect="kill",
@@ -197,7 +197,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             env["TERM"] = self.term_type or "dumb"
             self._terminal = self._size()
         return await commands.start(
-            reference_of(self._sandbox),
+            self._sandbox,
             argv,
             env=env,
             user=self._user,

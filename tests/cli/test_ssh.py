@@ -3,6 +3,8 @@
 import asyncio
 import signal
 import stat
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -37,6 +39,19 @@ def settings_for_unchecked(home: Path, host: str) -> dict[str, str]:
     outer = home / "outer"
     outer.write_text(f'HostName "{host}"\nMatch final\nInclude "{home}/.ssh/config"\n')
     return settings_for(home, "alias", outer)
+
+
+def test_the_proxy_starts_no_program_and_loads_no_class_of_the_sdk(
+    environment: dict[str, str],
+) -> None:
+    script = """import sys
+from prism_cli.app import app
+sys.addaudithook(lambda event, details: event == "subprocess.Popen" and print(details[0]))
+app(["ssh", "proxy", "missing.prism"], standalone_mode=False)
+print(*{"asyncssh", "prism_client.aio.sandbox"}.intersection(sys.modules))
+"""
+    command = [sys.executable, "-c", script]
+    assert subprocess.check_output(command, env=environment, text=True) == "asyncssh\n"
 
 
 def test_a_host_names_a_sandbox_and_its_project() -> None:
