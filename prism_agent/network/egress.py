@@ -131,7 +131,7 @@ class NetworkManager:
         self._active: dict[str, _ActiveNetwork] = {}
         #: The project and its reserved port range for each network, also while it is being created.
         self._reserves: dict[str, tuple[str, int]] = {}
-        self.private_networks = PrivateNetworks(self._run_inside, self._open_namespace)
+        self.private_networks = PrivateNetworks(self._open_namespace)
         #: Serializes the firewall changes for resolved names.
         self._firewall_lock = asyncio.Lock()
         self.status = node_pb2.EgressStatus(

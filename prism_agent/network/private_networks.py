@@ -7,10 +7,9 @@ addresses, because the namespaces belong to the user namespace of the agent.
 """
 
 import asyncio
-import contextlib
 import os
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -26,8 +25,8 @@ from prism_agent.linux.network_namespace import (
     enter_new_network_namespace,
     run_in_new_thread,
 )
-from prism_agent.network import namespace, policy, tools
-from prism_agent.network.policy import MODEL_PORT, PEER, PEER_ADDRESSES, Policy
+from prism_agent.network import namespace, peer_devices, policy, tools
+from prism_agent.network.policy import MODEL_PORT, PEER_ADDRESSES, Policy
 from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
 from prism_contract.threads import run_in_thread
@@ -37,8 +36,6 @@ _TPROXY_PORT: Final = MODEL_PORT + 1
 #: Connections that can wait at that port until they are accepted.
 _BACKLOG: Final = 512
 
-#: Runs a blocking function in the network namespace of a sandbox.
-RunInside: TypeAlias = Callable[[str, Callable[[], None]], Awaitable[None]]
 #: Returns a file descriptor of the network namespace of a sandbox.
 OpenNamespace: TypeAlias = Callable[[str], int]
 
@@ -51,6 +48,8 @@ class _Member:
     address: IPv4Address
     hostnames: frozenset[str]
     segments: frozenset[str]
+    #: The lock of its network. Two sandboxes that join at once would miss each other.
+    lock: asyncio.Lock
     #: Whether its veth devices exist. The sandbox that joins later creates each pair.
     is_connected: bool = False
 
@@ -63,16 +62,12 @@ class PrivateNetworks:
     """The private networks of this node.
 
     Args:
-        run_inside: Runs a blocking function in the network namespace of a sandbox.
         open_namespace: Returns a file descriptor of the network namespace of a sandbox.
     """
 
-    def __init__(self, run_inside: RunInside, open_namespace: OpenNamespace) -> None:
-        self._run_inside = run_inside
+    def __init__(self, open_namespace: OpenNamespace) -> None:
         self._open_namespace = open_namespace
         self._members: dict[str, _Member] = {}
-        #: Held while a sandbox joins. Two sandboxes that join at once would miss each other.
-        self._lock = asyncio.Lock()
         #: Why sandboxes cannot have private networks; empty means that they can.
         self.problem: str | None = "not checked: the fake runtime has no networks"
 
@@ -107,11 +102,13 @@ class PrivateNetworks:
         self._add(record, private, is_connected=True)
 
     def _add(self, record: Record, private: sandbox_pb2.PrivateNetwork, is_connected: bool) -> None:
+        locks = (each.lock for each in self._members.values() if each.network == private.name)
         self._members[record.sandbox_id] = _Member(
             private.name,
             IPv4Address(record.address),
             frozenset(private.hostnames),
             frozenset(private.segments or [""]),
+            next(locks, asyncio.Lock()),
             is_connected,
         )
 
@@ -121,20 +118,31 @@ class PrivateNetworks:
         Raises:
             OSError: A device cannot be created.
         """
-        async with self._lock:
-            own = self._members[sandbox_id]
-            peers = []
-            descriptor = self._open_namespace(sandbox_id)
-            try:
-                for key, other in list(self._members.items()):
-                    if own.reaches(other) and other.is_connected and other is not own:
-                        work = partial(_connect, other.address, own.address, descriptor)
-                        await self._run_inside(key, work)
-                        peers.append(other.address)
-            finally:
-                os.close(descriptor)
-            await self._run_inside(sandbox_id, partial(_enable_all, own.address, peers))
+        own = self._members[sandbox_id]
+        async with own.lock:
+            peers = {
+                key: other.address
+                for key, other in self._members.items()
+                if own.reaches(other) and other.is_connected and other is not own
+            }
+            await run_in_new_thread(partial(self._connect, sandbox_id, own, peers))
             own.is_connected = True
+
+    def _connect(self, sandbox_id: str, own: _Member, peers: dict[str, IPv4Address]) -> None:
+        """Create the devices of a sandbox. Blocking; the thread visits the peers' namespaces."""
+        own_namespace = self._open_namespace(sandbox_id)
+        try:
+            for key, address in peers.items():
+                descriptor = self._open_namespace(key)
+                try:
+                    enter_network_namespace(descriptor)
+                finally:
+                    os.close(descriptor)
+                peer_devices.connect(address, own.address, own_namespace)
+            enter_network_namespace(own_namespace)
+        finally:
+            os.close(own_namespace)
+        peer_devices.enable_all(own.address, peers.values())
 
     async def leave(self, sandbox_id: str, remove_namespace: Callable[[], None]) -> None:
         """Remove the namespace of a sandbox, and with it the devices that lead to it.
@@ -147,7 +155,7 @@ class PrivateNetworks:
             await run_in_thread(remove_namespace)
             return
         # Take the lock, because another sandbox may be connecting to this one.
-        async with self._lock:
+        async with self._members[sandbox_id].lock:
             del self._members[sandbox_id]
             await run_in_thread(remove_namespace)
 
@@ -203,47 +211,5 @@ def _unsupported_reason() -> str | None:
 def _create_test_network() -> None:
     enter_new_network_namespace()
     namespace.restrict(policy.rules(Policy(), str(PEER_ADDRESSES)))
-    tools.ip(f"link add {PEER}1 type veth peer name {PEER}2\n")
-
-
-def _device(peer: IPv4Address) -> str:
-    """Return the name of the device that leads to a sandbox."""
-    return f"{PEER}{int(peer) - int(PEER_ADDRESSES.network_address)}"
-
-
-def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:
-    """Create a pair of devices between this thread's namespace and another, and enable the first.
-
-    Args:
-        own: Address of the sandbox whose namespace the thread has entered.
-        peer: Address of the other sandbox.
-        peer_namespace: File descriptor of its namespace.
-    """
-    device = _device(peer)
-    with contextlib.suppress(OSError):
-        socket.if_nametoindex(device)
-        # The device is left from an ended sandbox: the kernel removes such devices with a delay.
-        tools.ip(f"link delete dev {device}\n")
-    # Without root, `ip` cannot open the agent's files in /proc once a thread has changed its user.
-    path = f"/proc/self/fd/{peer_namespace}"
-    tools.ip(
-        f"link add {device} type veth peer name {_device(own)} netns {path}\n"
-        + _link_up_commands(own, peer),
-        descriptors=(peer_namespace,),
-    )
-
-
-def _enable_all(own: IPv4Address, peers: list[IPv4Address]) -> None:
-    # Add the address to loopback too, so that a sandbox without peers can reach its own name.
-    tools.ip(
-        f"addr replace {own}/32 dev lo\n" + "".join(_link_up_commands(own, peer) for peer in peers)
-    )
-
-
-def _link_up_commands(own: IPv4Address, peer: IPv4Address) -> str:
-    """Return the commands that enable the device to a sandbox, without an IPv6 address."""
-    device = _device(peer)
-    commands = f"addr add {own} peer {peer}/32 dev {device}\nlink set dev {device} up\n"
-    if not Path("/proc/sys/net/ipv6").exists():  # a kernel without IPv6 refuses `addrgenmode`
-        return commands
-    return f"link set dev {device} addrgenmode none\n{commands}"
+    with Path("/proc/thread-self/ns/net").open("rb") as own:
+        peer_devices.connect(PEER_ADDRESSES[1], PEER_ADDRESSES[2], own.fileno())

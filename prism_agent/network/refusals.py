@@ -1,23 +1,19 @@
 """Opens the socket on which the firewall of a sandbox reports refused packets (nfnetlink_log)."""
 
 import errno
-import os
 import socket
 import struct
 from typing import Final
 
+from prism_agent.linux.netlink import attribute, request
 from prism_agent.network.policy import LOG_GROUP
 
 #: From <linux/netlink.h> and <sys/socket.h>.
 _NETLINK_NETFILTER: Final = 12
 _SOL_NETLINK: Final = 270
 _NETLINK_NO_ENOBUFS: Final = 5
-#: Length, type, flags, sequence number and sender of a netlink message.
-_HEADER: Final = struct.Struct("=IHHII")
 #: The message type NFULNL_MSG_CONFIG of NFNL_SUBSYS_ULOG (<linux/netfilter/nfnetlink_log.h>).
 _CONFIGURE: Final = 0x0401
-#: NLM_F_REQUEST with NLM_F_ACK: the kernel also replies after a success.
-_NLM_F_REQUEST_ACK: Final = 0x0005
 #: The attribute NFULA_CFG_CMD.
 _COMMAND: Final = 1
 #: The attribute NFULA_CFG_MODE: how much of a packet is reported.
@@ -42,23 +38,18 @@ def listen() -> int:
     """
     body = (
         struct.pack(">BBH", socket.AF_UNSPEC, 0, LOG_GROUP)
-        + _attribute(_COMMAND, bytes([_BIND]))
-        + _attribute(_MODE, struct.pack(">IBx", _COPIED_BYTES, _COPY_PACKET))
-        + _attribute(_QUEUE_LENGTH, struct.pack(">I", 1))
+        + attribute(_COMMAND, bytes([_BIND]))
+        + attribute(_MODE, struct.pack(">IBx", _COPIED_BYTES, _COPY_PACKET))
+        + attribute(_QUEUE_LENGTH, struct.pack(">I", 1))
     )
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, _NETLINK_NETFILTER) as reports:
         reports.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
-        header = _HEADER.pack(_HEADER.size + len(body), _CONFIGURE, _NLM_F_REQUEST_ACK, 0, 0)
-        reports.send(header + body)
-        # The kernel has replied when `send` returns. No packet log can arrive before the reply,
-        # because the network interface does not exist yet.
-        (code,) = struct.unpack_from("=i", reports.recv(4096), _HEADER.size)
-        if code:
-            hint = ": run 'modprobe nfnetlink_log'" if -code == errno.EINVAL else ""
-            raise OSError(-code, f"cannot log refused packets ({os.strerror(-code)}){hint}")
+        # No packet log can arrive before the reply, because the device does not exist yet.
+        try:
+            request(reports, _CONFIGURE, body)
+        except OSError as error:
+            hint = ": run 'modprobe nfnetlink_log'" if error.errno == errno.EINVAL else ""
+            text = f"cannot log refused packets ({error.strerror}){hint}"
+            raise OSError(error.errno, text) from None
         return reports.detach()
-
-
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)

@@ -32,15 +32,13 @@ def _find(program: str) -> str | None:
     return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin:/usr/bin:/bin")
 
 
-def ip(lines: str, *options: str, descriptors: tuple[int, ...] = ()) -> None:
+def ip(lines: str, *options: str) -> None:
     """Run `ip` commands, one per line, in the network namespace of this thread. Blocking.
-
-    The commands can use `descriptors` by their paths in /proc/self/fd.
 
     Raises:
         ToolError: A command failed. The commands before it took effect.
     """
-    _run(["ip", *options, "-batch", "-"], lines, descriptors)
+    _run(["ip", *options, "-batch", "-"], lines)
 
 
 def nft(transaction: str) -> None:
@@ -64,12 +62,11 @@ def can_rewrite_packets() -> bool:
     return True
 
 
-def _run(arguments: list[str], text: str, descriptors: tuple[int, ...] = ()) -> None:
+def _run(arguments: list[str], text: str) -> None:
     try:
         result = subprocess.run(  # noqa: S603
             [_find(arguments[0]) or arguments[0], *arguments[1:]],
             input=text,
-            pass_fds=descriptors,
             capture_output=True,
             text=True,
             timeout=_TIMEOUT_S,

@@ -65,11 +65,11 @@ def _running_relay(directory: Path) -> Iterator[tuple[int, socket.socket]]:
     server = socket.socket(type=socket.SOCK_DGRAM)
     server.bind(("", 80))
     node = _new_network()
-    commands = f"""link add out up type veth peer name in netns /proc/self/fd/{outside}
+    commands = f"""link add out up type veth peer name in netns /proc/{os.getpid()}/fd/{outside}
         addr add {_NODE}/8 dev out
         addr add fd01::1/64 dev out nodad
         route add default dev out\n"""
-    tools.ip(commands, descriptors=(outside,))
+    tools.ip(commands)
     enter_network_namespace(outside)
     tools.ip(f"link set in up\naddr add {_ALLOWED}/8 dev in\naddr add {_FORBIDDEN}/8 dev in\n")
     enter_network_namespace(node)
