@@ -136,13 +136,17 @@ REPORT_STOPPING_S: Final = 0.25
 FILE_CALLS_MAX: Final = 32
 #: The same for all sandboxes of the node together. Further ones wait.
 FILE_CALLS_NODE_MAX: Final = 128
-#: Entries of a directory that can be listed. Each page reads all names, and a sandbox can add and
-#: remove files forever.
+#: Entries of a directory that can be listed. The first page reads all names, and a sandbox can add
+#: and remove files forever.
 DIRECTORY_ENTRIES_MAX: Final = 1_000_000
 #: Entries in one page of such a list.
 LIST_ENTRIES_MAX: Final = 10_000
 #: Size of a directory listing: it must fit in one message of at most 4 MiB.
 LIST_BYTES_MAX: Final = 3 * MIB
+#: Memory for the names of one listing: about 250,000 short ones. For more, it reads them again.
+LIST_NAMES_BYTES_MAX: Final = 16 * MIB
+#: Memory for the names of all listings between their pages.
+LIST_KEPT_BYTES_MAX: Final = 64 * MIB
 #: Components of a path. Creating a directory with its parents resolves the path once for each.
 PATH_PARTS_MAX: Final = 256
 #: Depth of a directory tree that can be removed: each level needs two file descriptors.

@@ -7,6 +7,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import Message
@@ -283,8 +284,13 @@ def _list_files(
             node = view.find(directory, name)
             return None if node is None else _info(top + name, node)
 
-        names = view.names(directory)
-        yield list_page(request.path, names, describe, request.page_size, request.page_token)
+        names = partial(view.names, directory)
+        # By its layers, because a name can mean another snapshot later.
+        state = source.states[0]
+        identity = (request.snapshot, state.image.digest, *state.blobs, top)
+        yield list_page(
+            request.path, identity, names, describe, request.page_size, request.page_token
+        )
 
 
 @job()

@@ -128,7 +128,8 @@ def file_info(
         (info.access_time, status.st_atime_ns),
         (info.change_time, status.st_ctime_ns),
     ):
-        field.FromNanoseconds(min(max(time_ns, _TIME_MIN_NS), _TIME_MAX_NS))
+        # FromNanoseconds would check the range again, which slows down a listing.
+        field.seconds, field.nanos = divmod(min(max(time_ns, _TIME_MIN_NS), _TIME_MAX_NS), 10**9)
     if kind == sandbox_pb2.FILE_TYPE_SYMLINK and directory is not None:
         # The sandbox may have replaced the link meanwhile.
         with contextlib.suppress(OSError):

@@ -249,6 +249,7 @@ class SandboxFiles:
     ) -> sandbox_pb2.ListFilesResponse:
         """Return a page of information about the files in a directory, sorted by name."""
         parts = self.split(path, "path")
+        prefix = _join([*parts, ""])
 
         def read_names() -> Iterator[bytes]:
             with system.scandir(directory) as entries:
@@ -263,7 +264,7 @@ class SandboxFiles:
                 status = system.stat(name, dir_fd=directory, follow_symlinks=False)
             except FileNotFoundError:
                 return None
-            info = self.info(_join([*parts, name]), status, name, directory)
+            info = self.info(prefix + name, status, name, directory)
             if with_attributes:
                 with self.rights.with_sandbox_privileges(status):
                     info.attributes.update(read_attributes(directory, name, status))
@@ -272,7 +273,9 @@ class SandboxFiles:
         with translate_os_errors(path):
             path_fd = self._resolve(_join(parts), os.O_DIRECTORY)
             directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
-            return list_page(path, read_names(), describe, page_size, page_token)
+            status = system.fstat(directory)
+            identity = (status.st_dev, status.st_ino)
+            return list_page(path, identity, read_names, describe, page_size, page_token)
 
     def make_directory(self, path: str, parents: bool, mode: int) -> sandbox_pb2.FileInfo:
         """Create a directory.

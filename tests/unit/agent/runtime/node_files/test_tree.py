@@ -5,8 +5,10 @@ import errno
 import os
 import struct
 import subprocess
+from collections.abc import Container
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -237,6 +239,34 @@ def test_pages_have_each_lasting_file_once_while_the_directory_changes(
             files.list_directory("/", False, 100)
         with pytest.raises(InvalidArgumentError, match="page_token"):
             files.list_directory("/", False, 100, "é")
+
+
+@pytest.mark.parametrize(("memory_bytes", "reads"), [(10**6, {1}), (3000, range(2, 8))])
+def test_pages_do_not_read_the_names_again_while_they_fit_into_memory(
+    memory_bytes: int, reads: Container[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths = [f"/{number:03}" for number in range(200)]
+    for path in paths:
+        (tmp_path / path[1:]).touch()
+    monkeypatch.setattr(limits, "LIST_NAMES_BYTES_MAX", memory_bytes)
+    scandir = Mock(wraps=os.scandir)
+    with (
+        contextlib.closing(
+            SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
+        ) as files,
+        redirected(SimpleNamespace(**vars(os) | {"scandir": scandir})),
+    ):
+        pages = [files.list_directory("/", False, 7)]
+        while token := pages[-1].next_page_token:
+            pages.append(files.list_directory("/", False, 7, token))
+        assert [it.path for page in pages for it in page.files] == paths
+        assert scandir.call_count in reads
+        repeated = files.list_directory("/", False, 7, pages[0].next_page_token)
+        assert repeated.files == pages[1].files
+        (tmp_path / "other").mkdir()
+        (tmp_path / "other/new").touch()
+        other = files.list_directory("/other", False, 7, repeated.next_page_token)
+        assert [it.path for it in other.files] == ["/other/new"]
 
 
 def _unpack(root: Path, path: Path, *entries: Entry, as_edits: bool) -> list[str]:
