@@ -115,7 +115,7 @@ def _import_asyncssh() -> None:
     import ctypes.util
 
     find_library = ctypes.util.find_library
-    ctypes.util.find_library = lambda name: None  # noqa: ARG005
+    ctypes.util.find_library = lambda name: None
     try:
         import asyncssh  # noqa: F401
     finally:
