@@ -61,7 +61,7 @@ class _Names:
 
 
 #: By directory and token. A call takes its entry out, so no two threads share one.
-_kept: Final = TTLCache[tuple[Hashable, str], _Names](
+_kept: Final[TTLCache[tuple[Hashable, str], _Names]] = TTLCache(
     limits.LIST_KEPT_BYTES_MAX, _KEPT_S, getsizeof=lambda names: max(names.size_bytes, 1024)
 )
 #: Guards `_kept`.
