@@ -7,86 +7,19 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 
-from prism_cli.access.authority import create_authority, issue
 from prism_client import AsyncPrism
 from tests import needs
 from tests.rigs import programs
 from tests.rigs.agent.process import AgentProcess
 from tests.rigs.cluster import Cluster
-from tests.rigs.control_node import ControlNode
 from tests.rigs.ports import free_port
-from tests.rigs.proxies import start_proxy
+from tests.rigs.proxies import DOMAIN, LoadBalancer
 from tests.rigs.terminal import TerminalSession
 from tests.rigs.waiting import wait_for
 
-DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 ECHO = (Path(__file__).parent / "gateway" / "echo_server.py").read_text()
-DOMAIN = "sandboxes.example.org"
-
-
-class LoadBalancer:
-    """One of the two programs, with the configuration from deploy/ and the addresses of a test."""
-
-    def __init__(self, name: str, directory: Path) -> None:
-        self.name = name
-        self.directory = directory
-        self.api, self.web = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self.process: subprocess.Popen[bytes] | None = None
-
-    def start(self, nodes: list[ControlNode], gateway: str) -> None:
-        file = DEPLOY / ("haproxy.cfg" if self.name == "haproxy" else "nginx.conf")
-        text = file.read_text()
-        changes = {"gateway1:8080": gateway, "gateway2:8080": f"127.0.0.1:{free_port()}"}
-        for index, node in enumerate(nodes, 1):
-            port = node.metrics.rpartition(":")[2]
-            changes[f"node{index}:8008 check port 9420"] = f"{node.api} check port {port}"
-            changes[f"node{index}:8008"] = node.api
-        directory = self.directory
-        create_authority(directory / "authority", 1)
-        certificate = issue(directory / "authority", "control", [f"*.{DOMAIN}"], 1)
-        key = certificate.with_name("control-key.pem")
-        both = directory / "sandboxes.pem"
-        both.write_bytes(certificate.read_bytes() + key.read_bytes())
-        if self.name == "haproxy":
-            changes |= {
-                "user haproxy": "",
-                "group haproxy": "",
-                "bind :8008": f"bind {self.api}",
-                "bind :443": f"bind {self.web}",
-                "/etc/haproxy/sandboxes.pem": str(both),
-            }
-        else:
-            changes |= {
-                "listen 8008": f"listen {self.api}",
-                "listen 443": f"listen {self.web}",
-                "/etc/nginx/sandboxes-key.pem": str(both),
-                "/etc/nginx/sandboxes.pem": str(both),
-                "include /etc/nginx/modules-enabled/*.conf;": "",
-            }
-        for old, new in changes.items():
-            text = text.replace(old, new)
-        port = int(self.api.rpartition(":")[2])
-        self.process = start_proxy(self.name, text, port, directory)
-
-    def end(self) -> None:
-        if self.process is not None:
-            self.process.terminate()
-            self.process.wait(20)
-
-    def used(self, nodes: list[ControlNode]) -> list[ControlNode]:
-        """Return the control nodes to which the load balancer has connections."""
-        assert self.process is not None
-        own = psutil.Process(self.process.pid)
-        ports = {
-            connection.raddr.port
-            for process in (own, *own.children(recursive=True))
-            for connection in process.net_connections("tcp")
-            if connection.raddr and connection.status == psutil.CONN_ESTABLISHED
-        }
-        return [node for node in nodes if int(node.api.rpartition(":")[2]) in ports]
 
 
 @pytest.mark.parametrize("program", ["haproxy", "nginx"])
@@ -97,7 +30,7 @@ async def test_terminal_survives_the_loss_of_its_control_node(program: str, tmp_
     environment = programs.environment() | {"PRISM_API": balancer.api, "TERM": "vt220"}
     agent = AgentProcess(tmp_path / "data", balancer.api, "--on-exit=delete")
     with Cluster(tmp_path / "cluster", 3) as cluster:
-        balancer.start(cluster.nodes, gateway)
+        balancer.start(cluster.nodes, gateway, f"127.0.0.1:{free_port()}")
         flags = (f"--listen={gateway}", f"--api={balancer.api}", f"--domain={DOMAIN}")
         command = [sys.executable, "-m", "prism_gateway.main", *flags]
         serving = await asyncio.to_thread(subprocess.Popen, command, env=environment)

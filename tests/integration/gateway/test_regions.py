@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
-from playwright.sync_api import Page, sync_playwright
+from playwright.sync_api import Page
 from prism.access.v1 import access_pb2, access_pb2_grpc
 
 from prism_cli.ssh.hosts import is_region
@@ -23,9 +23,9 @@ from prism_client import IncompleteListError, Prism
 from prism_client.config import load_config
 from prism_daemon_base import tickets, tokens
 from tests import needs
-from tests.integration.gateway.console.pages import WAIT_MS, click, see
+from tests.integration.gateway.console.pages import WAIT_MS, check_accessible, click, row, see
 from tests.rigs import programs
-from tests.rigs.browser import CHROMIUM, chromium
+from tests.rigs.browser import chromium, run_browser
 from tests.rigs.cluster import Cluster
 from tests.rigs.control_node import ControlNode
 from tests.rigs.gateway import Answer, E2BSandbox, GatewayClient, run_gateway
@@ -154,17 +154,13 @@ def test_ssh_does_not_guess_between_a_project_and_a_region(regions: Regions) -> 
 
 @contextmanager
 def console(regions: Regions) -> Iterator[Page]:
-    hosts = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-    flags = ["--no-sandbox", "--disable-background-networking", f"--host-resolver-rules={hosts}"]
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
-        page = browser.new_page(base_url=f"http://{regions.gateway.address}")
-        page.set_default_timeout(WAIT_MS)
+    with run_browser({"*.localhost": "127.0.0.1"}) as browser:
+        page = browser.new_context(base_url=f"http://{regions.gateway.address}").new_page()
+        page.context.set_default_timeout(WAIT_MS)
         page.goto("/#/sandboxes?regions=all")
         page.get_by_label("Token").fill(regions.east_token)
         page.keyboard.press("Enter")
         yield page
-        browser.close()
 
 
 @contextmanager
@@ -235,3 +231,70 @@ def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path:
         wait_for_text(listed, "west/later")
         assert "region west answers again" in listed.read_text()
         page.get_by_role("link", name="later", exact=True).wait_for()
+
+
+@chromium
+def test_console_works_in_the_chosen_region(regions: Regions, tmp_path: Path) -> None:
+    def names(kind: str, region: str) -> list[str]:
+        listed = regions.call("GET", f"/v1/{kind}?prism-region={region}")
+        return [each["name"] for each in listed.get(kind, [])]
+
+    with console(regions) as page:
+        click(page, "Cluster", "link")
+        row(page, "east").filter(has_text="Here").wait_for()
+        row(page, "west").filter(has_text="Answers in").wait_for()
+        page.get_by_text("No node runs sandboxes yet").wait_for()
+        page.screenshot(path=tmp_path / "regions.png")
+        check_accessible(page)
+        click(page, "Sandboxes in west", "link")
+        row(page, "web").wait_for()
+        click(page, "New sandbox")
+        page.get_by_label("Name", exact=True).fill("far")
+        click(page, "Create")
+        page.get_by_role("heading", name="far Ready").wait_for()
+        assert "far" in names("sandboxes", "west")
+        assert "far" not in names("sandboxes", "east")
+
+        click(page, "Files", "link")
+        upload = {"name": "index.html", "mimeType": "text/html", "buffer": b"<h1>From west</h1>"}
+        page.locator("input[type=file]").set_input_files([upload])  # type: ignore[list-item]
+        page.get_by_role("button", name="index.html", exact=True).wait_for()
+        click(page, "Terminal", "link")
+        see(page, "far:")
+        page.keyboard.type("python3 -m http.server 8000\n")
+        see(page, "Serving HTTP")
+        click(page, "Overview", "link")
+        page.get_by_label("Port", exact=True).fill("8000")
+        with page.context.expect_page() as opened:
+            click(page, "Open")
+        opened.value.get_by_role("heading", name="From west").wait_for()
+        page.screenshot(path=tmp_path / "far.png")
+
+        click(page, "Secrets", "link")
+        click(page, "New secret")
+        page.get_by_label("Name", exact=True).fill("OF_WEST")
+        page.get_by_label("Value").fill("value")
+        page.keyboard.press("Enter")
+        secret = page.get_by_role("row").filter(has_text="OF_WEST")
+        secret.wait_for()
+        assert names("secrets", "west") == ["OF_WEST"]
+        page.get_by_label("Region", exact=True).select_option("east")
+        page.get_by_text("There are no secrets yet").wait_for()
+        page.go_back()
+        secret.wait_for()
+
+        # The page is that of east, and each row acts in the region of its list.
+        page.goto("/#/sandboxes?regions=all")
+        page.get_by_label("Actions for far").click()
+        click(page, "Stop")
+        row(page, "far").filter(has_text="Stopped").wait_for()
+        assert regions.call("GET", "/v1/sandboxes/west%2Ffar")["state"] == "SANDBOX_STATE_STOPPED"
+        regions.call("POST", "/v1/sandboxes", {"name": "near", "waitForNode": True})
+        page.get_by_label("Select near").check()
+        page.get_by_label("Select far").check()
+        page.screenshot(path=tmp_path / "all.png")
+        click(page, "Delete 2…")
+        click(page, "Delete")
+        for name, region in (("near", "east"), ("far", "west")):
+            row(page, name).wait_for(state="detached")
+            assert name not in names("sandboxes", region)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from playwright.sync_api import Browser, Page, Request, expect, sync_playwright
+from playwright.sync_api import Browser, Page, Request, expect
 
 from tests import needs
 from tests.integration.gateway.console.pages import (
@@ -14,7 +14,7 @@ from tests.integration.gateway.console.pages import (
     Gateway,
     Sandbox,
 )
-from tests.rigs.browser import CHROMIUM, chromium
+from tests.rigs.browser import chromium, run_browser
 from tests.rigs.cluster import Cluster
 from tests.rigs.fakes.identity_provider import identity_provider, write_login_config
 
@@ -60,12 +60,8 @@ def served(cluster: Cluster, agent: None) -> Iterator[Gateway]:
 @pytest.fixture(scope="module")
 def browser(served: Gateway) -> Iterator[Browser]:
     """A browser that can reach only this machine."""
-    hosts = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
-    flags = ["--no-sandbox", "--disable-background-networking", f"--host-resolver-rules={hosts}"]
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
-        yield browser
-        browser.close()
+    with run_browser() as made:
+        yield made
 
 
 @pytest.fixture
