@@ -330,6 +330,11 @@ KINDS: Final = (
         15,
         programs=("npm",),
         short=Short(1.5),
-        paths=("tests/logins/", "prism_control/api/login/", "prism_cli/access/provider.py"),
+        paths=(
+            "tests/logins/",
+            "prism_control/api/login/",
+            "prism_cli/access/provider.py",
+            "prism_gateway/rest/logins.py",
+        ),
     ),
 )

@@ -1,10 +1,13 @@
 """Logins of the web console with the identity provider of the cluster.
 
 `/session/login` sends the browser to the provider, which sends it back to `/session/callback`.
+The console names its `scheme`, because the gateway itself has no TLS. It can also name the
+`project` of the session, and the `page` to which the browser returns: the part after the `#`.
 """
 
 import secrets
 from typing import Final
+from urllib.parse import parse_qsl, quote, urlencode
 
 from prism.access.v1 import login_pb2 as pb
 
@@ -30,10 +33,14 @@ _CALLBACK: Final = "/session/callback"
 _COOKIE: Final = "prism-login"
 #: How long a person may take to log in.
 _VALID_S: Final = 600
-#: A flag in this cookie: the page uses HTTPS.
-_SECURE: Final = "https"
-#: A flag in this cookie: the gateway has restarted the login by itself.
+#: The parameters of /session/login. This cookie keeps them as the options of the login.
+_OPTIONS: Final = ("scheme", "project", "page")
+#: A further option: the gateway has restarted the login by itself.
 _REPEATED: Final = "repeated"
+#: Browsers drop a cookie with more than 4 KiB.
+_OPTIONS_LENGTH_MAX: Final = 3500
+#: The characters that stay as they are in the fragment of a URL (RFC 3986, section 3.5).
+_FRAGMENT: Final = "/?:@!$&'()*+,;=%"
 #: The page that a person sees if the login fails.
 _PROBLEM_PAGE: Final = """<!doctype html>
 <html lang="en">
@@ -77,29 +84,32 @@ class Logins:
             if scope["path"] == _CALLBACK:
                 await self._finish(headers, query, send)
             elif scope["path"] == f"{PREFIX}login":
-                # The gateway itself has no TLS. The console says which scheme its page has.
-                flags = [_SECURE] if query.get("scheme") == "https" else []
-                await self._start(headers, flags, send)
+                options = {name: query[name] for name in _OPTIONS if query.get(name)}
+                await self._start(headers, options, send)
             else:
                 raise RefusedError(404, f"{scope['path'][:200]}: there is nothing here")
         except PrismError as error:
             await send_problem_page(send, error, _PROBLEM_PAGE, _POLICY)
 
-    async def _start(self, headers: Headers, flags: list[str], send: Send) -> None:
-        is_secure = _SECURE in flags
+    async def _start(self, headers: Headers, options: dict[str, str], send: Send) -> None:
+        kept = urlencode(options)
+        if len(kept) > _OPTIONS_LENGTH_MAX:
+            raise RefusedError(400, "this link is too long: sign in first, and open it again")
+        is_secure = options.get("scheme") == "https"
         state = secrets.token_urlsafe(24)
         verifier = secrets.token_urlsafe(48)
         redirect_uri = _redirect_uri(headers, is_secure=is_secure)
         started = await start_login(self._cluster.own, redirect_uri, state, verifier)
         # Use SameSite=Lax, because a Strict cookie is not sent on the redirect from the provider.
-        value = ".".join((state, verifier, *flags))
+        value = f"{state}.{verifier}.{kept}"
         cookie = make_cookie(_COOKIE, value, is_secure=is_secure, valid_s=_VALID_S, same_site="Lax")
         await _redirect(send, started.url, cookie)
 
     async def _finish(self, headers: Headers, query: dict[str, str], send: Send) -> None:
         state, _, rest = (find_cookie(headers, _COOKIE) or "").partition(".")
-        verifier, *flags = rest.split(".")
-        is_secure = _SECURE in flags
+        verifier, _, kept = rest.partition(".")
+        options = dict(parse_qsl(kept))
+        is_secure = options.get("scheme") == "https"
         given = query.get("state", "")
         if not verifier or not secrets.compare_digest(given.encode(), state.encode()):
             raise RefusedError(400, "this login was not begun in this browser, or took too long")
@@ -111,20 +121,21 @@ class Logins:
             code_verifier=verifier,
             redirect_uri=_redirect_uri(headers, is_secure=is_secure),
         )
-        request = pb.FinishLoginRequest(authorization=proof, project=query.get("project", ""))
+        request = pb.FinishLoginRequest(authorization=proof, project=options.get("project", ""))
         try:
             done = await finish_login(self._cluster.own, request)
         except UnauthenticatedError:
-            if _REPEATED in flags:
+            if _REPEATED in options:
                 raise
             # A code works only once. If the leader fails after it has used the code, the provider
             # refuses the code of the repeated call. The person is still logged in at the provider,
             # which sends the browser back with a new code.
-            await self._start(headers, [*flags, _REPEATED], send)
+            await self._start(headers, options | {_REPEATED: "yes"}, send)
             return
+        page = quote(options.get("page", ""), safe=_FRAGMENT)
         await _redirect(
             send,
-            "/",
+            f"/#{page}" if page else "/",
             make_cookie(COOKIE, done.secret, is_secure=is_secure),
             make_cookie(_COOKIE, "", is_secure=is_secure, valid_s=0),
         )

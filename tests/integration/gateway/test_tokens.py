@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 from prism.access.v1 import access_pb2
@@ -207,6 +208,25 @@ def test_sign_in_begins_again_if_its_code_is_lost(secured: Secured) -> None:
     assert refused.status == 401, "it never ends"
     assert b"the code is invalid" in refused.body, "it never ends"
     assert finish(again, is_code_lost=False).headers["location"] == "/"
+
+
+def test_sign_in_returns_to_its_page_in_its_project(secured: Secured) -> None:
+    gateway = secured.gateway
+    secured.provider.claims["groups"] = ["ml"]
+    operator = {"Authorization": f"Bearer {secured.operator}"}
+    gateway.request("POST", "/v1/projects", {"name": "ml"}, operator)
+
+    def sign_in(**options: str) -> Answer:
+        begun = gateway.request("GET", f"/session/login?{urlencode(options)}")
+        target = secured.provider.login(begun.headers["location"])
+        cookie = {"Cookie": begun.cookies[0].partition("; ")[0]}
+        return gateway.request("GET", target.partition(gateway.address)[2], None, cookie)
+
+    page = "/histories?filter=a.b+%3C+1&project=ml"
+    assert sign_in(page=page, project="ml").headers["location"] == f"/#{page}"
+    assert sign_in(page="//a;\r\nb é").headers["location"] == "/#//a;%0D%0Ab%20%C3%A9"
+    assert b"no role in the project web, only in: ml" in sign_in(project="web").body
+    assert b"too long" in gateway.request("GET", f"/session/login?page={'a' * 4000}").body
 
 
 def test_other_projects_get_no_access_through_any_path(secured: Secured) -> None:
