@@ -1,6 +1,7 @@
 // Signing in and out.
 import { useState } from "preact/hooks";
 import { post, request } from "./api";
+import { useRoute } from "./state";
 import type { Session } from "./types";
 import { Field, Problem } from "./ui";
 
@@ -30,6 +31,10 @@ interface SignInProps {
 /** Asks for a token, or sends the user to the identity provider of the cluster. */
 export function SignIn({ onDone, error, provider }: SignInProps) {
   const [failure, setFailure] = useState<unknown>();
+  // The gateway leads back to this page, in its project.
+  const login = new URLSearchParams({
+    scheme: location.protocol.slice(0, -1), project: useRoute().query.get("project") ?? "", page: location.hash.slice(1),
+  });
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
     const token = new FormData(event.target as HTMLFormElement).get("token");
@@ -45,7 +50,7 @@ export function SignIn({ onDone, error, provider }: SignInProps) {
       <form onSubmit={submit}>
         <h1><img src="/assets/icon.svg" alt="" width="28" height="28" /> Prism</h1>
         {provider && (
-          <a class="button primary" href={`/session/login?scheme=${location.protocol.slice(0, -1)}`}>
+          <a class="button primary" href={`/session/login?${login}`}>
             Sign in with {provider}
           </a>
         )}

@@ -25,8 +25,12 @@ interface Props {
   onDone: () => void;
 }
 
-export const describeFailures = (failures: NodeFailure[]): string =>
-  failures.map((each) => `${each.nodeName}: ${each.message}`).join("; ");
+/** Names each reason once, after the nodes that have it. */
+export function describeFailures(failures: NodeFailure[]): string {
+  const nodesWith = (message?: string) => failures.filter((each) => each.message === message).map((each) => each.nodeName).sort();
+  const messages = new Set(failures.map((each) => each.message));
+  return [...messages].map((message) => `${nodesWith(message).join(", ")}: ${message}`).join("; ");
+}
 
 /** Lets operators store an image for everybody. */
 function Shared() {
