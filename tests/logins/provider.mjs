@@ -15,9 +15,9 @@ const provider = new Provider(issuer, {
       client_id: "prism",
       ...(method === "none" ? {} : { client_secret: secret }),
       token_endpoint_auth_method: method,
-      // The redirect URIs of such a client may have any port.
+      // A redirect URI on loopback of such a client may have any port.
       application_type: "native",
-      redirect_uris: ["http://127.0.0.1/callback", "http://127.0.0.1/session/callback"],
+      redirect_uris: ["http://127.0.0.1/callback", "https://sandboxes.example.org/session/callback"],
       grant_types: [
         "authorization_code",
         "refresh_token",

@@ -7,17 +7,24 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode, urljoin
 
 import pytest
+from playwright.sync_api import Page
+from prism.access.v1 import access_pb2
 
 from prism_daemon_base.caller import Role
+from tests.integration.gateway.console.pages import WAIT_MS, click
+from tests.rigs.browser import run_browser
 from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
 from tests.rigs.gateway import run_gateway
 from tests.rigs.programs import environment, run_prismctl
-from tests.rigs.tokens import bearer, create
+from tests.rigs.proxies import DOMAIN, LoadBalancer
+from tests.rigs.tokens import bearer, create, failure
 from tests.rigs.waiting import WAIT_S
 
 #: HTTP Basic needs an encoding for these characters (RFC 6749, section 2.3.1).
@@ -56,9 +63,13 @@ class Browser:
 class Company:
     """A cluster and its identity provider."""
 
-    api: str
+    node: ControlNode
     operator: str
     folder: Path
+
+    @property
+    def api(self) -> str:
+        return self.node.api
 
     def set_groups(self, *groups: str) -> None:
         (self.folder / "groups.json").write_text(json.dumps(groups))
@@ -116,12 +127,15 @@ def company(
             operators = ["platform"]
             [projects.ml]
             users = ["ml"]
+            [projects.web]
+            viewers = ["web"]
             """
         )
         with Cluster(tmp_path, 1, f"--login-config={tmp_path / 'login.toml'}") as cluster:
             (node,) = cluster.nodes
-            made = Company(node.api, create(node, "first", Role.OPERATOR), tmp_path)
-            node.call("CreateProject", bearer(made.operator), name="ml")
+            made = Company(node, create(node, "first", Role.OPERATOR), tmp_path)
+            for name in ("ml", "web"):
+                node.call("CreateProject", bearer(made.operator), name=name)
             made.set_groups("ml")
             yield made
 
@@ -148,13 +162,72 @@ def test_a_person_can_refuse(company: Company, way: str) -> None:
     assert "Example refuses the login: End-User aborted" in printed
 
 
+@pytest.fixture
+def page(company: Company, tmp_path: Path) -> Iterator[Page]:
+    """Chromium, for which the console is behind nginx with TLS. The provider is another site."""
+    balancer = LoadBalancer("nginx", tmp_path)
+    token = company.operator
+    with ExitStack() as stack:
+        gateways = [stack.enter_context(run_gateway(company.api, token=token)) for _ in range(2)]
+        stack.callback(balancer.end)
+        balancer.start([company.node] * 3, *(each.address for each in gateways))
+        browser = stack.enter_context(run_browser({DOMAIN: balancer.web}))
+        page = browser.new_page(base_url=f"https://{DOMAIN}", ignore_https_errors=True)
+        page.set_default_timeout(WAIT_MS)
+        yield page
+        page.screenshot(path=tmp_path / "last.png")
+
+
+def enter_password(page: Page) -> None:
+    click(page, "Sign in with Example", "link")
+    page.get_by_placeholder("Enter any login").fill("alice")
+    page.get_by_placeholder("and password").fill("any")
+    click(page, "Sign-in")
+    page.get_by_role("heading", name="Authorize").wait_for()
+
+
 @pytest.mark.parametrize("company", ["client_secret_basic"], indirect=True)
-def test_a_person_signs_in_to_the_console(company: Company) -> None:
-    browser = Browser()
-    with run_gateway(company.api, token=company.operator) as gateway:
-        session = f"http://{gateway.address}/session"
-        assert not json.loads(browser.open(session))["signedIn"]
-        browser.log_in(f"{session}/login?scheme=http")
-        caller = json.loads(browser.open(session))["caller"]
-    assert caller["name"] == "alice@example.org"
-    assert caller["role"] == "ROLE_USER"
+def test_a_person_signs_in_to_the_console_and_out(company: Company, page: Page) -> None:
+    page.goto("/")
+    enter_password(page)
+    click(page, "Continue")
+    page.get_by_text("alice@example.org in ml").wait_for()
+    page.get_by_text("No node runs sandboxes yet").wait_for()
+    page.screenshot(path=company.folder / "signed-in.png")
+    (cookie,) = page.context.cookies(page.url)
+    caller = company.node.call("GetCaller", bearer(cookie["value"]))
+    assert caller.name == "alice@example.org"
+    assert caller.role == access_pb2.ROLE_USER
+    click(page, "Sign out")
+    page.get_by_role("link", name="Sign in with Example").wait_for()
+    assert failure(company.node, cookie["value"]) == "UNAUTHENTICATED"
+
+
+@pytest.mark.parametrize("company", ["client_secret_basic"], indirect=True)
+def test_a_link_keeps_its_page_and_its_project(company: Company, page: Page) -> None:
+    company.set_groups("ml", "web")
+    page.goto("/#/volumes?project=web")
+    enter_password(page)
+    click(page, "Continue")
+    page.get_by_text("alice@example.org in web").wait_for()
+    page.get_by_role("heading", name="Volumes", exact=True).wait_for()
+
+
+@pytest.mark.parametrize("company", ["client_secret_basic"], indirect=True)
+def test_the_console_says_why_a_sign_in_fails(company: Company, page: Page) -> None:
+    page.goto("/")
+    enter_password(page)
+    click(page, "[ Cancel ]", "link")
+    page.get_by_role("alert").filter(has_text="End-User aborted").wait_for()
+    page.screenshot(path=company.folder / "aborted.png")
+    company.set_groups("sales")
+    click(page, "Try again", "link")
+    click(page, "Sign in with Example", "link")
+    click(page, "Continue")
+    page.get_by_role("alert").filter(has_text="alice@example.org").wait_for()
+    page.screenshot(path=company.folder / "no-role.png")
+    company.set_groups("ml")
+    click(page, "Try again", "link")
+    click(page, "Sign in with Example", "link")
+    click(page, "Continue")
+    page.get_by_text("alice@example.org in ml").wait_for()

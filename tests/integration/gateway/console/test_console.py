@@ -462,6 +462,7 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_text("Your session has ended").wait_for()
     click(page, "Sign in with Example", "link")
     page.get_by_text("alice@example.org").wait_for()
+    click(page, "Cluster", "link")
     page.get_by_text("The cluster is healthy").wait_for()
     # Somebody else has signed in.
     assert not page.evaluate('"draft of reader" in sessionStorage')
