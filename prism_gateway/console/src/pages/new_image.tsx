@@ -29,7 +29,7 @@ interface Props {
 export function describeFailures(failures: NodeFailure[]): string {
   const nodesWith = (message?: string) => failures.filter((each) => each.message === message).map((each) => each.nodeName).sort();
   const messages = new Set(failures.map((each) => each.message));
-  return [...messages].map((message) => `${nodesWith(message).join(", ")}: ${message}`).join("; ");
+  return [...messages].map((message) => `On ${nodesWith(message).join(", ")}: ${message}`).join("; ");
 }
 
 /** Lets operators store an image for everybody. */
