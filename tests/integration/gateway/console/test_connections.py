@@ -15,6 +15,7 @@ from tests.rigs.agent.process import running
 from tests.rigs.browser import chromium
 from tests.rigs.cluster import Cluster
 from tests.rigs.fakes.internet import HOST, NAMED, PROBE, PUBLIC, FakeInternet, InternetAgent
+from tests.rigs.programs import prismctl
 from tests.rigs.waiting import wait_for
 
 pytestmark = [chromium, needs.sandboxes, needs.network_namespaces]
@@ -53,8 +54,8 @@ def test_allow_lets_a_refused_connection_through(
     page: Page, served: Gateway, tmp_path: Path
 ) -> None:
     def connect(*targets: str) -> list[str]:
-        body = {"argv": ["python3", "-c", PROBE, *targets]}
-        return served.call("POST", "sandboxes/trying/execs", body).json["stdout"].split()[1::2]
+        done = prismctl(served.api, "exec", "trying", "--", "python3", "-c", PROBE, *targets)
+        return done.stdout.split()[1::2]
 
     page.goto("/#/sandboxes")
     click(page, "New sandbox")

@@ -70,7 +70,7 @@ def test_failed_pull_says_why_and_can_be_repeated(
     expect(problem).to_contain_text(reason)
     page.get_by_label("On all nodes").check()
     click(page, "Pull")
-    expect(problem).to_have_text(f"one, two: image {reason}")
+    expect(problem).to_have_text(f"On one, two: image {reason}")
     page.screenshot(path=tmp_path / "failed.png")
     check_accessible(page)
     assert served.client.request("GET", f"/v1/images/{image}").status == 404
