@@ -3,12 +3,10 @@
 import ast
 from collections.abc import Iterator
 
-from tests.promises.table import ROOT, Promise, read_promises
+from tests.promises.table import ROOT, Promise, find_promises, read_pages, read_promises
 
 
-def _problems(promise: Promise, page: str) -> Iterator[str]:
-    if promise.says not in page:
-        yield f"{promise.page} does not say {promise.says!r}"
+def _problems(promise: Promise) -> Iterator[str]:
     source = (ROOT / promise.file).read_text()
     if (count := source.count(promise.old)) != 1:
         yield f"{promise.file} has {promise.old!r} {count} times"
@@ -19,13 +17,17 @@ def _problems(promise: Promise, page: str) -> Iterator[str]:
         yield f"{file} has no {function}"
 
 
-def test_each_promise_has_its_sentence_its_code_and_its_test() -> None:
-    pages: dict[str, str] = {}
-    problems = []
-    for each in read_promises():
-        if each.page not in pages:
-            pages[each.page] = each.read_page()
-        problems += [f"{each.name}: {text}" for text in _problems(each, pages[each.page])]
+def test_the_pages_make_exactly_the_promises_of_the_table() -> None:
+    made = find_promises(read_pages())
+    names = {each.name for each in read_promises()}
+    dropped = sorted(names - made.keys())
+    assert not dropped, "write <!-- promises: NAME --> below the heading that makes each promise"
+    unguarded = {name: page for name, page in made.items() if name not in names}
+    assert not unguarded, "tests/promises/*.toml has no test for these promises"
+
+
+def test_each_promise_has_its_code_and_its_test() -> None:
+    problems = [f"{each.name}: {text}" for each in read_promises() for text in _problems(each)]
     assert not problems, "\n".join(["update tests/promises/*.toml:", *problems])
 
 

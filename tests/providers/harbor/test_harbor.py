@@ -18,7 +18,8 @@ from prism_client.integrations.harbor.networks import network_options
 
 def test_the_ten_tasks_of_the_guide_pass_only_with_their_solutions(tmp_path: Path) -> None:
     page = (Path(__file__).parents[3] / "docs/suites.md").read_text()
-    script = re.search(r"## 3\. Check the tasks.*?```\n(.*?)```", page, re.S)[1]
+    blocks = re.findall(r"^```\w*\n(.*?)^```$", page, re.M | re.S)
+    [script] = [block for block in blocks if "--agent nop" in block]
     programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     variables = os.environ | OFFLINE | {"PATH": programs}
     subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)
