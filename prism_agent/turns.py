@@ -2,6 +2,10 @@
 
 All threads of the agent share one GIL, so each busy thread delays the event loop. Work whose cost
 a tenant chooses runs as a `ProjectWork`, and its loops call `checkpoint` (docs/adr/0261).
+
+A sandbox can block a system call for minutes, so the next thread takes the turn if the holder uses
+almost no CPU time. A loop without a checkpoint cannot be stopped. A quota of CPU time would slow
+down a single copy on an idle node, and have no effect on a busy one.
 """
 
 import threading

@@ -1,4 +1,10 @@
-"""Explains failed calls, and decides whether a retry can help."""
+"""Explains failed calls, and decides whether a retry can help.
+
+A call ends with its result, with a final error, or at its timeout. No sequence of temporary faults
+ends it earlier. There are three exceptions: a wrong address or certificate shows quickly, a
+transfer from or to a pipe cannot begin again, and QUEUE_FULL goes to the caller, because the
+programs of a sandbox can cause it.
+"""
 
 import time
 from typing import Any, Final

@@ -2,6 +2,9 @@
 
 The distributions prism-sandboxes and prism-sandboxes-client both contain the SDK's files. pip and
 uv let one of them overwrite or remove the files of the other, without a warning.
+
+prism-sandboxes does not require the other distribution: an install from a git URL would look for
+that name in a public index, where anybody can publish it.
 """
 
 import os

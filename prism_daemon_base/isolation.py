@@ -1,4 +1,8 @@
-"""The isolation levels of the runtimes, and their memory overhead (docs/adr/0162)."""
+"""The isolation levels of the runtimes, and their memory overhead (docs/adr/0162).
+
+A project demands an isolation, because the need depends on whose code it is, and not on the node.
+The leader writes it into each spec without a runtime, and the state machine refuses weaker ones.
+"""
 
 from typing import Final
 

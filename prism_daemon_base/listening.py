@@ -1,4 +1,8 @@
-"""The ports on which daemons listen, and their encryption."""
+"""The ports on which daemons listen, and their encryption.
+
+`0.0.0.0` means only IPv4, unlike in Go: an operator who writes it may have a firewall only for
+IPv4.
+"""
 
 import contextlib
 import errno

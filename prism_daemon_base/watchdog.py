@@ -1,6 +1,11 @@
 """Notices that a daemon's event loop stands still, and tells probes, log and supervisor (ADR 263).
 
 The loop itself sends the heartbeats to the supervisor, so they also end if no thread can run.
+
+Only a supervisor ends a daemon: without one nothing would start it again, and in a container its
+sandboxes would end too. The timer of `faulthandler` is no alternative: it reads the frames of
+running threads without the GIL, and also fires after SIGCONT. While a C function holds the GIL,
+only SIGABRT writes the stacks.
 """
 
 import asyncio

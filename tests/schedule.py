@@ -2,6 +2,10 @@
 
 All times are minutes. An estimate is for the reference machine of `durations.toml`.
 docs/ci.md describes the order and the rotation.
+
+The date decides what is due: a position from the commit could miss a test forever, and a counter
+would need storage. A hash of its name gives each file its day, so new files move no file past its
+turn.
 """
 
 import shlex

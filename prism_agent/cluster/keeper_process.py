@@ -6,6 +6,13 @@ gRPC is imported only for the first call to the leader.
 Standard input is a socket from the agent. Each packet has a `Contact` in JSON, or a descriptor of
 the connection to a supervisor. The process ends when the agent closes that socket, or dies.
 Standard output is the memory of `SharedTimes`. The only argument is a file for the held lease.
+
+A thread would wait for the same GIL as the agent's loop. The keeper extends only a lease without a
+gap, because after a gap the node's sandboxes may run elsewhere. It extends no grant, because nobody
+would revoke it. An agent that a signal has stopped is not held: no tenant can cause that.
+
+The keeper cannot freeze sandboxes. If the agent is stalled and no leader answers for a whole lease,
+the supervisors end the sandboxes that can move.
 """
 
 import contextlib

@@ -7,6 +7,11 @@ The caller of this module must keep two rules:
     1. Before a step is appended to the log, the log has the latest checkpoint.
     2. Before data leaves the node, or a logged call starts, that checkpoint and the steps so far
        have their second copy. This is the output commit.
+
+The ledger has no named states. It is *in doubt* while `in_doubt` has a stream whose second run has
+not caught up with its first, and *unreported* while it has a `Loss` that no call has been told of.
+A further recovery keeps both. Any other call exposes a running call, also if it changes no file:
+calls see each other through memory, sockets and errors too.
 """
 
 from collections.abc import Sequence

@@ -4,6 +4,9 @@ Each pair of sandboxes in a segment of a network has a pair of connected devices
 network namespace of each. Nothing else belongs to a network, so nothing is left after its last
 sandbox, and it works while no agent runs. Code in a sandbox cannot send packets with other
 addresses, because the namespaces belong to the user namespace of the agent.
+
+A bridge would need fewer devices, but also a namespace without a process, which something would
+have to keep, find after a restart, and remove after a crash.
 """
 
 import asyncio

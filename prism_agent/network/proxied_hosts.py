@@ -5,6 +5,9 @@ downloads, it gets all connections to the HTTP and HTTPS ports. It also gets tho
 model (docs/adr/0265). The proxy connects to the hosts from the sandbox's network, so the sandbox's
 firewall rules and relay apply to these connections too. That is also true if they pass the
 operator's HTTP proxy.
+
+The operator's proxy gets `CONNECT` with the address that was checked. With a name, it would resolve
+the name again, and the name's owner could then answer with a private address.
 """
 
 import asyncio

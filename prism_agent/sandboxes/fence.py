@@ -1,4 +1,8 @@
-"""Decides whether this node may still answer for a sandbox (docs/adr/0252)."""
+"""Decides whether this node may still answer for a sandbox (docs/adr/0252).
+
+After the end of a lease, a renewal is not enough to thaw sandboxes, because a replaced leader may
+still give one. The node must register again, and apply all its assignments.
+"""
 
 import math
 import time

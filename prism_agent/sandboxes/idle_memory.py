@@ -1,6 +1,10 @@
 """Compresses the memory of sandboxes that wait, for example for the answer of a model.
 
 Their processes continue. The kernel decompresses each page that they use again, in microseconds.
+
+A pause would stop servers and timers, and save no memory. With cgroup v2, memory and swap space
+have separate limits, so a program that fills its memory again after a compression can hold twice
+its limit. Both parts count when the node looks for sandboxes to stop.
 """
 
 import asyncio

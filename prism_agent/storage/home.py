@@ -1,4 +1,10 @@
-"""Tells the data directory of a node from its copies, such as in a machine image (ADR 271)."""
+"""Tells the data directory of a node from its copies, such as in a machine image (ADR 271).
+
+The agent decides before it touches a sandbox, so the result depends neither on the leader nor on
+whether the original runs. Only an operator moves a node: `--take-over` changes the directory and
+exits, so that the flag cannot stay in the settings of an image. A copy never deletes its data,
+which may be the only disk of a dead machine.
+"""
 
 import contextlib
 import hashlib

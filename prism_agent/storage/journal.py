@@ -3,6 +3,14 @@
 With a record, a restarted agent finds the processes of the sandbox, or removes everything that
 belongs to it. The file `journal` is next to the directory with the sandboxes' files. SQLite first
 appends each transaction to the file `journal-wal` (docs/adr/0020).
+
+The records that change in one iteration of the event loop share a transaction, which does not wait
+for the disk. One sync serves all sandboxes that wait to be reported as READY. LMDB would need a
+sync for each transaction, or a crash of the machine could destroy its whole file.
+
+A crash of the machine can cut off the last transactions, so a record may be older than the last
+report. It is enough to find the sandbox, and the leader sends the rest again. A damaged record
+affects only its sandbox, and a damaged page only the sandboxes on it.
 """
 
 import contextlib

@@ -1,4 +1,10 @@
-"""Agents that can continue their own saved session after the loss of a node (docs/adr/0266)."""
+"""Agents that can continue their own saved session after the loss of a node (docs/adr/0266).
+
+A session that is older than the files is worse than none: the model repeats a tool call whose
+changes are already there. Claude Code writes its session up to 0.1 s after a request, so the client
+checks the session before it resumes. That check compares the clocks of the sandbox and its node, so
+a virtual machine whose clock is ahead could pass it wrongly.
+"""
 
 import re
 from collections import Counter

@@ -3,6 +3,10 @@
 The model controls the list of changes and the archives, so they are never forwarded. Instead this
 module writes a new archive, which has only validated paths, the contents of files and links
 (docs/adr/0211).
+
+A submission is plain data in the client. So the model's sandbox can be deleted first, and a full
+cluster does not deadlock. The list and the archives can be of different moments, which gives the
+model nothing, because each file is checked by itself.
 """
 
 import heapq

@@ -2,6 +2,10 @@
 
 The links of the task come from its snapshot, one name at a time. So a model has no influence on
 where an allowed path leads, and no node follows a link of the model.
+
+A link of the model must stay in the allowed paths, or end at a program of the task, as in a virtual
+environment. Any other link refuses the submission: a grader without it could give another reward,
+and a harness could copy the expected answers over its target.
 """
 
 import posixpath

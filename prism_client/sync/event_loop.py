@@ -2,6 +2,10 @@
 
 The caller's thread only waits. So Ctrl-C interrupts every call, and the sync classes also work in a
 notebook, whose thread already runs an event loop.
+
+Removing `await` by a script, as httpcore does, would need a synchronous twin of streams,
+cancellation and background tasks. A call through this thread takes about a tenth of a millisecond
+longer.
 """
 
 import asyncio

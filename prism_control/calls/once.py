@@ -1,6 +1,10 @@
 """Commits a request's id in the same log entry as its effect (docs/adr/0284).
 
 So each leader knows whether an earlier attempt of a call has taken effect.
+
+The state has the id and a fingerprint without secrets, but not the reply: a reply is known only
+after its command, and would need a second entry. A leader without the cached reply builds one from
+the current state.
 """
 
 import hashlib

@@ -1,4 +1,12 @@
-"""Finds and saves the versions of recordings. Each version is an image (docs/adr/0155)."""
+"""Finds and saves the versions of recordings. Each version is an image (docs/adr/0155).
+
+So replicas, drains, quotas and exports need no code for recordings. A node saves its new answers as
+one more layer, and one node at a time does that. An older version goes only when a later one is as
+durable. If the latest is lost with its node, the one before it counts again.
+
+Without a leader, two nodes can get different answers to one request. The one that is saved first
+stays.
+"""
 
 import asyncio
 import contextlib

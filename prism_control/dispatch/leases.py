@@ -1,6 +1,10 @@
 """Renews the leases of nodes, on a stream of its own (docs/adr/0016).
 
 A renewal also tells the node which of its grants have ended (docs/adr/0079).
+
+The stream of a session can have a backlog in both directions, and nothing may queue in front of a
+renewal. Both streams share a connection, so they reach the same control node behind a load
+balancer. The leader answers a renewal without a commit.
 """
 
 import asyncio

@@ -2,6 +2,9 @@
 
 All projects can read the findings, so they name no project and no sandbox. The thresholds are those
 of deploy/prometheus/alerts.yml, but a finding does not wait until a problem has lasted.
+
+Nodes send a summary of their last minute with their heartbeats, so this needs no Prometheus. The
+leader decides nothing by these summaries, which a hostile node can distort.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

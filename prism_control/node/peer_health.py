@@ -1,4 +1,13 @@
-"""Which members count for a majority, and why the others do not (docs/adr/0273)."""
+"""Which members count for a majority, and why the others do not (docs/adr/0273).
+
+A follower behind a closed port still sends requests for votes, so a recent message proves nothing.
+The leader counts a member while its match index grows, or while it has all entries and answers
+heartbeats. Without a leader, a member counts the peers with which it has both streams. Raft decides
+nothing by this.
+
+No message advises `prismd recover`: a member cannot tell dead machines from a broken network, and a
+recovery during a partition makes two clusters.
+"""
 
 import asyncio
 import logging

@@ -1,6 +1,10 @@
 """Replication of the leader's log to the followers (§5.3, figure 2).
 
 A new leader creates a new `Replication`, so no state of an earlier term remains.
+
+Replication is "thrifty" (Moraru et al., EPaxos, SOSP 2013, §6): new entries go first to the
+followers that made the last commit. This is safe, because Raft does not prescribe when a leader
+sends its entries. The other followers, and their stale reads, are up to a heartbeat behind.
 """
 
 from __future__ import annotations

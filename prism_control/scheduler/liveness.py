@@ -16,6 +16,10 @@ and while the leader has not yet answered the node's registration.
 
 While an agent is stalled, its lease keeper holds the lease (docs/adr/0262). That postpones only the
 loss: the node is SUSPECT, because it cannot start sandboxes.
+
+From the moment that the leader proposes a loss, it answers no renewal of that node. Only a new
+registration, which follows the loss in the log, makes the node valid again. A registration never
+shortens the lease of a node that is not lost, because its welcome may not arrive.
 """
 
 from __future__ import annotations

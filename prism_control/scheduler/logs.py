@@ -5,6 +5,10 @@ wait for that replica, and the replica has all earlier steps. So a new replica f
 then becomes a holder. Only then is the old one given up.
 
 Answers stop waiting for a holder only after a commit has recorded that the holder is *behind*.
+
+The writer cannot give up a silent replica by itself, because a recovery could then trust a replica
+that lacks answered steps. The object store is never given up for a peer, because it alone has the
+files that nodes have freed.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ may run the previous or the next release, so:
   project.
 - For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only when
   `Machine.command_version` has reached this version: then all members know it (docs/adr/0023).
+
+A feature checks the version where its request arrives, also on a follower: a leader of the old
+release would ignore a new field, and do the rest.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """Machines and zones, whose nodes fail together, and the choice of nodes that do not.
 
 `farthest` decides for all kinds of replicas (docs/adr/0277).
+
+It prefers another zone, then another machine, then any other node. Distance is only a preference:
+otherwise the loss of one of two zones would stop the other one. After a failed copy, the next node
+is far from the failed one, so that an answer does not wait for each node of an unreachable zone.
+With three replicas or more, only two are moved apart later.
+
+A machine is a hash of the kernel's boot ID, which containers share and copies of a machine image do
+not. Agents do not ask a metadata service for their zone, because node groups block that service.
 """
 
 from __future__ import annotations

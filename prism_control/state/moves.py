@@ -2,6 +2,15 @@
 
 The rules are in docs/adr/0140. See `state.commands` before you change a command, and `state.model`
 before you change a row.
+
+A move is a row, and exists only while its data cannot change. The step that starts, places, deletes
+or loses one of its sandboxes, or removes one of its volumes, also drops the row. So does the loss,
+cordon, uncordon or registration of one of the two nodes. A lock would instead make a start wait for
+a move that hangs. A cancelled move begins again from its first byte.
+
+The target puts all data in its place before `FinishMove`, so nothing can fail after that commit. A
+moved sandbox keeps its epoch: with a new one, the remains of a cancelled move could be mistaken for
+its next placement.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """Node groups, which the cluster scales up and down, and the commands that change them.
 
+Each machine has a row from before its provider hears of it until the provider says that it is gone.
+The cluster chooses the names, so a second start by a new leader has no effect. The state machine
+refuses to stop a node that has a sandbox, so a late decision does no harm. A provider is a separate
+program, so that it can neither block nor crash a control node.
+
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
 

@@ -2,6 +2,10 @@
 
 The rules for rows and commands of sandboxes apply here too. The default project has the empty name.
 It always exists, and has a row only after one of its settings was changed.
+
+Each project has its own indexes of names and request ids. A lookup names its project, so a
+forgotten check finds nothing, and the answer is the same as for an object that does not exist. A
+later project of the same name gets nothing of the earlier one.
 """
 
 from __future__ import annotations

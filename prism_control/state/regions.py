@@ -5,6 +5,9 @@ other region, as that region has them. So nothing has to be agreed on, and only 
 a token or a project was created can change it (docs/adr/0117). But each region can revoke each
 token.
 
+With one managing region, or one Raft over all regions, nobody could create a token while a region
+or a majority is away. Merging changes later could delete a project here that gets sandboxes there.
+
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
 

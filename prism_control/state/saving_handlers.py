@@ -1,5 +1,12 @@
 """What happens to a sandbox whose memory is saved, and to its copy (docs/adr/0166).
 
+Invariant: saved programs run at most once, because two copies would send the same mail twice, and
+sign with the same nonce. Only an assignment with a new epoch and `resumes` starts them, and the
+same step sets `may_have_run`. If the node is lost without this mark, the sandbox starts from its
+copy. With the mark it is LOST. `prismd recover` and `restore` mark all saved sandboxes, because the
+write of a resume may be lost. A recovery that loses the write of a move can still repeat saved
+programs, if their old node has not heard of that move either.
+
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
 

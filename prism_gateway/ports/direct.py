@@ -1,6 +1,9 @@
 """Direct connections from the gateway to a sandbox's node, without a control node in between.
 
 A grant allows them (docs/adr/0079). The node ends them when the client's token is revoked.
+
+The agent proves that it knows the grant's secret before the gateway sends a request. So an agent
+that names the address of another service cannot choose what the gateway sends there.
 """
 
 import asyncio

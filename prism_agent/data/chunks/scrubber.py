@@ -1,4 +1,14 @@
-"""Finds the chunks that a node's disk has damaged or lost, and gets them again (docs/adr/0238)."""
+"""Finds the chunks that a node's disk has damaged or lost, and gets them again (docs/adr/0238).
+
+Each read verifies its chunk too: ext4 and XFS have no checksums for data, and the server cannot
+know who has filled the page cache. That costs about a second of CPU time for each GiB of first
+reads. A damaged chunk becomes a missing one, so the code that loads chunks on demand also repairs
+them.
+
+A new snapshot links unchanged chunks without reading them, so only its first replica or its scrub
+finds their damage. The layers of a sandbox whose snapshot was removed have no replica, and cannot
+be repaired.
+"""
 
 import asyncio
 import contextlib

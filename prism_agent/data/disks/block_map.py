@@ -7,6 +7,10 @@ blocks from the snapshot. The map is a qcow2 image whose external data file is t
 
 All tables exist from the beginning, so QEMU changes only the entries. The node parses no qcow2: it
 writes the rest again before each start, and follows no offset in the file. All functions block.
+
+When the guest flushes its disk, QEMU writes the map to the node's cache before it syncs the data.
+If the kernel writes the map in that moment and the node then loses its power, the blocks that were
+first written since the last flush are lost with their old content.
 """
 
 import os

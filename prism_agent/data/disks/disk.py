@@ -3,6 +3,10 @@
 The file has the size of the sandbox's disk limit, but takes only the space of its contents. So a
 full disk is ENOSPC inside the sandbox, and other sandboxes do not notice. The user ids on the disk
 are those inside the sandbox (docs/adr/0044-a-disk-for-each-sandbox.md).
+
+Project quotas would need an option of the node's file system that many kernels lack. With btrfs
+subvolumes, random writes were two to five times slower, and one damaged file system would affect
+all sandboxes. If the node's disk is full, writes to these sparse files fail with I/O errors.
 """
 
 import contextlib

@@ -12,6 +12,9 @@ copies it, and what the old node still writes goes to a file that nobody reads (
 A node can also stop at any line of this module, and continue when others have used the volume. So
 a node first writes its claim and then looks for later ones: of two nodes, at least one sees the
 other. And it changes nothing that has a later epoch than its own.
+
+A plain directory on NFS would have neither a size limit nor idmapped mounts. The locks of a file
+server would not fence a node, which can send its old writes again when it is back.
 """
 
 import contextlib

@@ -4,6 +4,10 @@
 
 The header says where the parts are. It is untrusted input: QEMU can write it, and so can other
 nodes. All functions block.
+
+Memory has a fixed place and begins with a chunk, so two snapshots of a machine have the same chunks
+wherever the guest has changed nothing. The memory is in the disk's file so that a machine that is
+paused to disk moves like a stopped one.
 """
 
 import os

@@ -2,6 +2,10 @@
 
 The id of a blob depends only on the archive of its layer. So a node that has the archive can
 compute the id again. That also covers the metadata that the kernel mounts.
+
+The digest of the archive alone would not be enough, because forged metadata can show other files.
+So the indexer is a part of the format: it must always make the same blob of an archive. A change
+needs a new magic number in the index, and the old code for old blobs.
 """
 
 import asyncio

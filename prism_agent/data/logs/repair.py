@@ -1,4 +1,13 @@
-"""Reads whole files of a node's replica, and replaces the damaged ones from any good copy."""
+"""Reads whole files of a node's replica, and replaces the damaged ones from any good copy.
+
+A replica that lacks a segment before its last one, or a confirmed pack, is damaged, and never
+counts as a shorter log. If all replicas answer and none has a good copy, the writer signs what is
+left of the file, so that the log can be sent again. Footers record each such loss, and the next
+step of each sandbox stores all its changed files again.
+
+If a restarted writer lacks a segment that no replica has, it cannot open the log, and the sandboxes
+that wrote to it get no more steps.
+"""
 
 import asyncio
 import contextlib

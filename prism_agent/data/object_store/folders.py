@@ -6,6 +6,9 @@
 
 A chunk can be in a pack of an earlier folder. No object is ever changed. The leader chooses the
 names of the folders, and says when one is removed.
+
+One shared object for each chunk would cost a request for each 256 KiB, and a late removal could hit
+a chunk that a new copy needs. Agents call the store themselves, so that no data passes the leader.
 """
 
 import re

@@ -2,6 +2,9 @@
 
 Root in the guest can make up each answer. So the answers have limits in bytes, entries and time,
 and their result must be a tree that an honest sandbox could have too.
+
+Parsing the guest's ext4 on the node would be a second reader, and the guest could lie there as
+well.
 """
 
 import contextlib

@@ -9,6 +9,9 @@ The symbolic links `N/database-0` and so on name the files that the launcher cop
 A manifest takes up to forty times its size when it is decoded. So it consists of *frames*, each a
 size and a short list, and the reader checks its memory use after each frame. A directory can
 continue in the next frame, and so can the pieces of a file.
+
+A layer is no tar archive: that cannot rename a directory, and two archives cannot be merged without
+reading their data.
 """
 
 import functools

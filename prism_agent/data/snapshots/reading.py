@@ -11,6 +11,10 @@ program can set. Three kinds of writes would not change the ctime:
   programs needs no flush, because each new mapping begins write-protected.
 
 If no file has a ctime after the start of a pass, the pass is a consistent point-in-time view.
+
+Otherwise another pass follows, and the last one freezes the disk. A freeze takes 40 to 100 ms, so
+it is not the rule. The freezer of cgroups would cause EINTR, and not stop file calls. fanotify
+misses writes through `mmap`, and its queues overflow.
 """
 
 import contextlib

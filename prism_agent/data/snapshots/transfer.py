@@ -3,6 +3,11 @@
 So no kernel mounts a file system that another node has written. The blob is a layer blob without
 the EROFS metadata. Its chunks do not enter the store on either node: the sender notes where they
 are in the file of its disk. So it needs no free space, and nothing stays mounted.
+
+Linux does not promise to resist a hostile ext4, and a link in place of `0/upper` could make a
+directory of the node the writable layer of a sandbox. A network volume still comes as a file
+system, so a node trusts no disk: it follows no link there, mounts it with `nodev` and `nosuid`,
+turns `metacopy` off, and refuses a superblock that names mount options or an external journal.
 """
 
 import contextlib

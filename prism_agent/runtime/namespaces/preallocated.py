@@ -1,4 +1,8 @@
-"""Creates resources for the next sandbox in advance, while no sandbox starts."""
+"""Creates resources for the next sandbox in advance, while no sandbox starts.
+
+No sandbox is started in advance. That would save only 4 to 6 ms, and each setting would need a
+second way to apply it to a running sandbox.
+"""
 
 import asyncio
 import contextlib

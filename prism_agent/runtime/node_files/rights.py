@@ -4,6 +4,9 @@ The capabilities of root in a sandbox apply only to files whose user and group a
 sandbox. A thread cannot enter the sandbox's user namespace, so the capabilities of a file call
 would apply to all files, including files of the node that are mounted with a device. This module
 therefore enforces the kernel's rule itself.
+
+Each directory of a path is checked, and not only its end: `closed/name/../../public` would
+otherwise tell whether `name` exists.
 """
 
 import contextlib

@@ -1,4 +1,13 @@
-"""Limits the CPU time of execs, and estimates how long they wait for a CPU (docs/adr/0239)."""
+"""Limits the CPU time of execs, and estimates how long they wait for a CPU (docs/adr/0239).
+
+The limit uses the counter of the sandbox's cgroup: RLIMIT_CPU counts whole seconds, and each
+process separately. The wait is the sampled time in which any thread was runnable, minus the time
+that the used CPU time takes. Only time without an idle CPU counts, because a program can bias the
+samples.
+
+`cpu.pressure` is missing on some nodes, and includes waits for the sandbox's own quota.
+`/proc/PID/schedstat` disappears with its thread, and includes waits for the sandbox's own threads.
+"""
 
 import asyncio
 import random

@@ -1,6 +1,10 @@
 """Shell sessions: each command has a new shell, which loads and saves a file (docs/adr/0241).
 
 The sandbox controls that file, so the agent never reads it.
+
+A long-lived shell would end with `exit` or a timeout, and be lost with each fork, restore and lost
+node. The agent passes the last exit status, because a killed shell cannot save it. A mark in the
+file before each command would make each command change files, and wait for their second copy.
 """
 
 import asyncio

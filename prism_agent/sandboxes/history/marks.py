@@ -1,4 +1,9 @@
-"""The steps that programs cause: marks and turns. Confined processes parse their requests."""
+"""The steps that programs cause: marks and turns. Confined processes parse their requests.
+
+A turn is a step because an agent waits for its model between its tool calls. A step in the middle
+of a tool call has files that the agent's saved session does not explain. If an agent runs tools
+during its own requests, as with subagents, a turn can still have a part of a tool's changes.
+"""
 
 import asyncio
 import contextlib

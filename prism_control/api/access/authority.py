@@ -1,4 +1,13 @@
-"""Authenticates and authorizes each call of the API port."""
+"""Authenticates and authorizes each call of the API port.
+
+A control node checks tokens against its own copy of the state, and trusts that copy only for a
+moment after a read barrier. So no call waits, and a revoked token is refused everywhere within a
+second. Without a leader, the node refuses calls. Signed tokens would need the same replication for
+their revocations.
+
+A token is long and random, so its digest needs no salt and no slow hash function. A cluster that
+had a token stays closed after its last one is removed, so that no mistake opens it.
+"""
 
 import asyncio
 import contextlib

@@ -2,6 +2,10 @@
 
 This code knows only the usual course of a call, and how to refuse it in an overload. It hands all
 other cases to the ordinary handlers, from the point that the call has reached.
+
+A group has one token, one project and one task. Each call keeps its limits, deadline, metrics and
+audit record. The leader's own connections use no groups, so that the ordinary handlers stay the
+only way in a small cluster, and the reference in tests.
 """
 
 import asyncio

@@ -1,6 +1,10 @@
 """The leader's task that moves finished histories to the archive, and frees their space later.
 
 See docs/adr/0230. Each commit checks its own conditions, so a job may be late or repeated.
+
+The leader reads a new part back, through another node if there is one, before it commits the part.
+Parts are never merged, because each merge would leave old files that backups hold. A log from which
+a sandbox may still be restored is never compacted.
 """
 
 import asyncio

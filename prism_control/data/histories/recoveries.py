@@ -3,6 +3,10 @@
 The sandbox's new epoch has fenced the old writer already (docs/adr/0200). If no replica that
 is in sync can be read, a restorable sandbox waits for one, without a time limit. It fails only if
 no replica can return, or if a check has found the data damaged in all of them.
+
+A recovery never goes back to an earlier step because the last one is unreachable. If the step's
+data has two copies, the new stream refers to that step and does not repeat the data. The leader
+asks the holders for the step first, because a lost writer may have sent it to only one of them.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""The references of images: which ones a project sees, and what the catalogue says about them."""
+"""The references of images: which ones a project sees, and what the catalogue says about them.
+
+Agents and the state get each reference with its project in front, as in `evals.9f2c…//python:3.12`.
+So a forgotten check finds nothing. With a separate field for the project, it would find the images
+of all projects. No client can send such a reference, because it is not valid.
+"""
 
 from bisect import bisect
 from collections.abc import Iterable
