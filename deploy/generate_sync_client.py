@@ -1,7 +1,7 @@
 """Writes the sync classes of the SDK from the async ones: the same names, types and docstrings.
 
 Each sync object holds an async object, and each method runs the async method in the event loop of
-`prism_client/sync/event_loop.py`. So the logic exists once (docs/adr/0051).
+`prism_client/sync/event_loop.py`. So the logic exists once (docs/adr/0285).
 
 Usage: python deploy/generate_sync_client.py [--check]
 """

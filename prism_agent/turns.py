@@ -1,7 +1,7 @@
 """Lets only one thread of each project compute at a time, and stops work whose caller has gone.
 
 All threads of the agent share one GIL, so each busy thread delays the event loop. Work whose cost
-a tenant chooses runs as a `ProjectWork`, and its loops call `checkpoint` (docs/adr/0261).
+a tenant chooses runs as a `ProjectWork`, and its loops call `checkpoint` (docs/adr/0257).
 
 A sandbox can block a system call for minutes, so the next thread takes the turn if the holder uses
 almost no CPU time. A loop without a checkpoint cannot be stopped. A quota of CPU time would slow

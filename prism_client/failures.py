@@ -225,7 +225,7 @@ def is_recovering(error: PrismError) -> bool:
 def retry_delay_s(error: PrismError, backoff: Backoff) -> float | None:
     """Return how long to wait before the next attempt, or None if the error is final.
 
-    This is the one rule for all calls and streams (docs/adr/0248).
+    This is the one rule for all calls and streams (docs/adr/0285).
     """
     if not isinstance(error, RemoteError):
         is_temporary = error.retry == REPEAT

@@ -1,4 +1,4 @@
-"""How the downloads of a sandbox are served, and the names of recordings (docs/adr/0155)."""
+"""How the downloads of a sandbox are served, and the names of recordings."""
 
 import enum
 import re

@@ -1,4 +1,4 @@
-"""What clients and servers share to repeat a call: retry classes and ids (docs/adr/0284)."""
+"""What clients and servers share to repeat a call: retry classes and ids (docs/adr/0285)."""
 
 import copy
 import zlib

@@ -1,4 +1,4 @@
-"""Runs blocking functions in threads that end before their caller continues (docs/adr/0264).
+"""Runs blocking functions in threads that end before their caller continues.
 
 Python cannot interrupt a thread. After a cancelled `asyncio.to_thread`, the function goes on while
 its caller closes files, releases locks and reports the end. So lint allows only these functions.

@@ -17,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 SERVER: Final = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT: Final = ExtendedKeyUsageOID.CLIENT_AUTH
 #: The certificates of a cluster are backdated by this time, so no clock is too slow for them, and
-#: none that has signed them was too fast (docs/adr/0272).
+#: none that has signed them was too fast (docs/adr/0122).
 CLOCK_SKEW: Final = timedelta(days=100 * 365)
 #: No certificate begins earlier. A machine without a clock starts at this time.
 _EARLIEST: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -1,4 +1,4 @@
-"""Hides a daemon's secrets from the agent and the sandboxes on the same machine (ADR 178).
+"""Hides a daemon's secrets from the agent and the sandboxes on the same machine.
 
 This is no boundary against code that has taken over the agent: root can remove a mount that covers
 a directory, or read the memory of `prismd`. A process with Landlock's rules for files cannot mount.

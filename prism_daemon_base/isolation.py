@@ -1,4 +1,4 @@
-"""The isolation levels of the runtimes, and their memory overhead (docs/adr/0162).
+"""The isolation levels of the runtimes, and their memory overhead.
 
 A project demands an isolation, because the need depends on whose code it is, and not on the node.
 The leader writes it into each spec without a runtime, and the state machine refuses weaker ones.

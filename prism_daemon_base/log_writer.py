@@ -1,4 +1,4 @@
-"""Writes logs without blocking their callers (ADR 263).
+"""Writes logs without blocking their callers.
 
 A daemon that crashes loses the lines in its queue. Standard error is not a pipe that a thread
 copies, because the message of a crash would stay in that pipe. If the log is a regular file, a disk

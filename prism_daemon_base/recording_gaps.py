@@ -1,4 +1,4 @@
-"""The gaps of a recording: requests that it did not store (docs/adr/0155).
+"""The gaps of a recording: requests that it did not store.
 
 The image configuration of each version lists the gaps, so they survive an export. Their texts come
 from sandboxes and imported files, and are untrusted.

@@ -1,4 +1,4 @@
-"""The replies to recent calls, so that a repeated call takes effect once (docs/adr/0284)."""
+"""The replies to recent calls, so that a repeated call takes effect once (docs/adr/0285)."""
 
 import asyncio
 import math

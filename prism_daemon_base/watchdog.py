@@ -1,4 +1,4 @@
-"""Notices that a daemon's event loop stands still, and tells probes, log and supervisor (ADR 263).
+"""Notices that a daemon's event loop stands still, and tells probes, log and supervisor.
 
 The loop itself sends the heartbeats to the supervisor, so they also end if no thread can run.
 

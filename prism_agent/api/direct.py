@@ -114,7 +114,7 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         return self._grants.find(_greeting(text))
 
     def identify_operator(self) -> Caller:
-        """Return the operator whose grant for this node the current call has (docs/adr/0276).
+        """Return the operator whose grant for this node the current call has.
 
         Raises:
             PermissionDeniedError: The grant has ended, or is one for sandboxes.

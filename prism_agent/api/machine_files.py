@@ -1,4 +1,4 @@
-"""Reads the files in the snapshot of a virtual machine, and keeps them as layers (docs/adr/0245).
+"""Reads the files in the snapshot of a virtual machine, and keeps them as layers (docs/adr/0160).
 
 Only a guest may mount the disk in such a snapshot. So the node boots a machine from it, which has
 no programs, no network and no mounts, and asks that machine for its changes.

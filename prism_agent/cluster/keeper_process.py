@@ -1,4 +1,4 @@
-"""The process that holds the lease of a node while its agent's event loop is late (docs/adr/0262).
+"""The process that holds the lease of a node while its agent's event loop is late.
 
 It has its own interpreter, so no thread of the agent can delay it. Most keepers never act, and so
 gRPC is imported only for the first call to the leader.

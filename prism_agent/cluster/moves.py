@@ -1,4 +1,4 @@
-"""Copies volumes and stopped sandboxes from and to this node (docs/adr/0140).
+"""Copies volumes and stopped sandboxes from and to this node.
 
 A disk is copied file by file, and the target writes the files to a new disk. Only the disk of a
 virtual machine, which no node may mount, is copied block by block.

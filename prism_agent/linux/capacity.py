@@ -1,8 +1,7 @@
 """Admission control: the capacity that a node offers, and when it refuses new sandboxes.
 
 Most sandboxes wait most of the time, and use far less than their limits. So a node accepts them as
-long as it can cover their reservations. `docs/adr/0038-limits-and-reservations.md` describes how
-the node is protected.
+long as it can cover their reservations.
 
 Two things protect the node: a limit for the parent cgroup of all sandboxes, and a reserve of disk
 space and memory, below which the leader places no new sandbox here.

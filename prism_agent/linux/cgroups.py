@@ -206,7 +206,7 @@ class Cgroups(Protocol):
 
 
 # Each sandbox uses about fifty cgroup files. Their paths are often plain strings,
-# because `pathlib` is slow (docs/adr/0121).
+# because `pathlib` is slow.
 
 
 def write_text(path: Path | str, text: str) -> None:

@@ -23,8 +23,7 @@ _PATH_BYTES_MAX: Final = 4095
 def open_below(directory: int, path: str | bytes, flags: int) -> int:
     """Return a descriptor of a file below a directory, without following any link.
 
-    All paths on a disk are opened with this function: another node may have written the disk
-    (docs/adr/0172).
+    All paths on a disk are opened with this function: another node may have written the disk.
 
     Raises:
         OSError: The file cannot be opened. ELOOP: The path has a link. EXDEV: It leads outside.

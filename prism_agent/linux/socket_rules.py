@@ -3,6 +3,9 @@
 Linux loads the module of a protocol, such as SCTP or kernel TLS, when any user asks for it. All
 that is not listed here fails with the error of a kernel that lacks it, which programs expect. The
 numbers are the same on x86-64 and ARM64.
+
+A filter cannot read memory. So it checks neither the values of options, nor the control messages of
+`sendmsg`, nor netlink requests.
 """
 
 import errno

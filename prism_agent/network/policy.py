@@ -86,7 +86,7 @@ DIVERT_MARK: Final = PROXY_MARK + 2
 #: Marks the packets with which the connector asks the firewall (`relay/connector.c`). It asks for
 #: the connections of programs and of the proxy, so it passes the rules of both.
 CHECK_MARK: Final = PROXY_MARK + 3
-#: With this bit in the agent's mark, the relay connects to the operator's proxy (docs/adr/0084).
+#: With this bit in the agent's mark, the relay connects to the operator's proxy.
 TUNNEL_BIT: Final = 4
 _PROTOCOLS: Final = {
     sandbox_pb2.TRANSPORT_PROTOCOL_UNSPECIFIED: "{ tcp, udp }",

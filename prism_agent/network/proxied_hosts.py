@@ -1,8 +1,8 @@
-"""Connects the proxy with the networks of sandboxes (docs/adr/0084 and 0154).
+"""Connects the proxy with the networks of sandboxes.
 
 In a sandbox, the names of hosts with secrets resolve to the proxy. If the proxy serves the
 downloads, it gets all connections to the HTTP and HTTPS ports. It also gets those to the sandbox's
-model (docs/adr/0265). The proxy connects to the hosts from the sandbox's network, so the sandbox's
+model. The proxy connects to the hosts from the sandbox's network, so the sandbox's
 firewall rules and relay apply to these connections too. That is also true if they pass the
 operator's HTTP proxy.
 

@@ -1,4 +1,4 @@
-"""The agent's event loop, whose timers do not count the time of a stall (docs/adr/0262)."""
+"""The agent's event loop, whose timers do not count the time of a stall."""
 
 import asyncio
 import time

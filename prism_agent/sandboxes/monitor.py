@@ -167,7 +167,7 @@ async def kill_immediately(handle: SandboxHandle, reason: str, message: str) -> 
 
 
 def crash_node(state: AgentState, silence_s: float) -> None:
-    """Kill all sandboxes, and stand still like a machine that has vanished (docs/adr/0253).
+    """Kill all sandboxes, and stand still like a machine that has vanished.
 
     This blocks the event loop on purpose: no call, heartbeat or step leaves the node meanwhile.
     Afterwards, `SandboxMonitor` cleans up.

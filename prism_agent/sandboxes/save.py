@@ -1,4 +1,4 @@
-"""Saves the programs of sandboxes with their disks, and ends them (docs/adr/0166)."""
+"""Saves the programs of sandboxes with their disks, and ends them."""
 
 import asyncio
 import contextlib

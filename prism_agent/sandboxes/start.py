@@ -1,7 +1,7 @@
 """Starts sandboxes.
 
 The journal is written before the start, by the runtime before it creates anything, and before the
-sandbox is reported as READY. docs/adr/0020-agent-journal.md says why each write is needed.
+sandbox is reported as READY.
 
 The first write is synced while the sandbox starts, so READY does not wait for the disk. With the
 second, the next agent finds what a killed start has created, and with the third the processes.

@@ -1,4 +1,4 @@
-"""Allows only one writer of a volume if the writers cannot share file locks (docs/adr/0060).
+"""Allows only one writer of a volume if the writers cannot share file locks.
 
 gVisor and virtual machines keep locks in their own kernel, so two writers would both get an
 exclusive lock. The agent checks this, because only it knows the runtime of a sandbox that has not

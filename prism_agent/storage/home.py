@@ -1,4 +1,4 @@
-"""Tells the data directory of a node from its copies, such as in a machine image (ADR 271).
+"""Tells the data directory of a node from its copies, such as in a machine image.
 
 The agent decides before it touches a sandbox, so the result depends neither on the leader nor on
 whether the original runs. Only an operator moves a node: `--take-over` changes the directory and

@@ -2,7 +2,7 @@
 
 With a record, a restarted agent finds the processes of the sandbox, or removes everything that
 belongs to it. The file `journal` is next to the directory with the sandboxes' files. SQLite first
-appends each transaction to the file `journal-wal` (docs/adr/0020).
+appends each transaction to the file `journal-wal`.
 
 The records that change in one iteration of the event loop share a transaction, which does not wait
 for the disk. One sync serves all sandboxes that wait to be reported as READY. LMDB would need a

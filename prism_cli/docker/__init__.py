@@ -1,6 +1,6 @@
 """`prismctl docker`: Docker's Engine API on a local socket, with sandboxes as its containers.
 
-Requests and responses follow version 1.44 of Docker's OpenAPI description. See docs/adr/0147.
+Requests and responses follow version 1.44 of Docker's OpenAPI description.
 
 Harnesses expect published ports and the files of bind mounts on their own machine, which a gateway
 cannot give them. So this process owns its containers: each is a sandbox and one exec.

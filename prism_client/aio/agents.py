@@ -1,4 +1,4 @@
-"""Agents that can continue their own saved session after the loss of a node (docs/adr/0266).
+"""Agents that can continue their own saved session after the loss of a node.
 
 A session that is older than the files is worse than none: the model repeats a tool call whose
 changes are already there. Claude Code writes its session up to 0.1 s after a request, so the client

@@ -1,8 +1,7 @@
 """Takes the allowed changes out of a model's sandbox, and puts them into a clean one.
 
 The model controls the list of changes and the archives, so they are never forwarded. Instead this
-module writes a new archive, which has only validated paths, the contents of files and links
-(docs/adr/0211).
+module writes a new archive, which has only validated paths, the contents of files and links.
 
 A submission is plain data in the client. So the model's sandbox can be deleted first, and a full
 cluster does not deadlock. The list and the archives can be of different moments, which gives the

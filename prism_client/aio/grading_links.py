@@ -1,4 +1,4 @@
-"""Follows the symbolic links of a task and of a submission (docs/adr/0211).
+"""Follows the symbolic links of a task and of a submission.
 
 The links of the task come from its snapshot, one name at a time. So a model has no influence on
 where an allowed path leads, and no node follows a link of the model.

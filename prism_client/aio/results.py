@@ -298,7 +298,7 @@ def is_spoiled(reason: str) -> bool:
 def check_cluster_faults(result: Result, timeout_s: float | None = None) -> None:
     """Raise an error of the cluster if it has spoiled a command, whatever the exit status is.
 
-    All interfaces get their exits through this function (docs/adr/0254).
+    All interfaces get their exits through this function (docs/adr/0235).
     """
     if not is_spoiled(result.reason):
         return

@@ -1,4 +1,4 @@
-"""Decides which failures are scored, and which are repeated (docs/adr/0254)."""
+"""Decides which failures are scored, and which are repeated (docs/adr/0235)."""
 
 import asyncio
 import contextlib
@@ -25,7 +25,7 @@ ATTEMPTS: Final = 6
 _PAUSE_MAX_S: Final = 30
 #: Metadata key that marks an error as final, so that a rollout does not retry a failed `grade`.
 _EXHAUSTED: Final = "attempts"
-#: With one reserved core, a timeout is never blamed on a busy node (docs/adr/0239).
+#: With one reserved core, a timeout is never blamed on a busy node.
 _RESERVED_MILLICORES: Final = 1000
 
 

@@ -1,4 +1,4 @@
-"""Keeps faults of the cluster away from models and scores (docs/adr/0254).
+"""Keeps faults of the cluster away from models and scores (docs/adr/0235).
 
 Frameworks catch exceptions in unexpected places, and a node reports a loss only once. So the first
 fault is raised again in each later call, and where the framework lets it pass.

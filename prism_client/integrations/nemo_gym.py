@@ -2,7 +2,7 @@
 
 The agents of NeMo Gym show each error of a tool to the model, and its servers ignore an `Exception`
 from the end of a sandbox. So a fault of the cluster is raised there once more, as a
-`BaseException`: the request for the reward fails, and the rollout has no score (docs/adr/0254).
+`BaseException`: the request for the reward fails, and the rollout has no score (docs/adr/0235).
 """
 
 from contextlib import suppress

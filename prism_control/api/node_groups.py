@@ -1,4 +1,4 @@
-"""NodeGroupService: the node groups in the replicated state (docs/adr/0115)."""
+"""NodeGroupService: the node groups in the replicated state."""
 
 from typing import Any, Final
 

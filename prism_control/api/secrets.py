@@ -1,4 +1,4 @@
-"""SecretService: the secrets of projects, in the replicated state (docs/adr/0073).
+"""SecretService: the secrets of projects, in the replicated state.
 
 No RPC returns the value of a secret. The functions of this module validate secrets, and the
 references to secrets in sandbox specs.

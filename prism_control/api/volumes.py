@@ -1,4 +1,4 @@
-"""VolumeService: the volumes in the replicated state (docs/adr/0060)."""
+"""VolumeService: the volumes in the replicated state."""
 
 from collections.abc import Sequence
 from typing import Final

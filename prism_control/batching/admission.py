@@ -4,7 +4,7 @@ Each iteration of the loop runs everything that is ready. Heartbeats, reports, d
 of Raft need one or several iterations each, so they are fast as long as iterations are short.
 Creates and agent registrations make iterations long: any number can arrive at once, and each causes
 more work later. So only a few of them may begin in each iteration. They get the remaining CPU time,
-whatever the speed of the machine (docs/adr/0136).
+whatever the speed of the machine.
 
 A lasting overload is refused before any work is done for it. A fixed rate would depend on the
 machine, and a limit on the loop's delay would also refuse creates after one pause or in a short

@@ -1,4 +1,4 @@
-"""The stream on which a follower passes the writes of all its clients to the leader (ADR 270).
+"""The stream on which a follower passes the writes of all its clients to the leader.
 
 A message has the calls, or the responses, of one iteration of the event loop. So a single call
 never waits for others, and the messages grow with the load.

@@ -1,4 +1,4 @@
-"""Commits a request's id in the same log entry as its effect (docs/adr/0284).
+"""Commits a request's id in the same log entry as its effect (docs/adr/0285).
 
 So each leader knows whether an earlier attempt of a call has taken effect.
 

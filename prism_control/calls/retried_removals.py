@@ -1,4 +1,4 @@
-"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0284).
+"""Keeps a retried removal by name from removing a later object of that name (docs/adr/0285).
 
 This is for a retry that `calls.once` cannot recognize: its client sends no id, the control nodes
 are not all upgraded, or the removal has no command in the log.

@@ -1,4 +1,4 @@
-"""The leader's task that moves volumes and stopped sandboxes off nodes (docs/adr/0140).
+"""The leader's task that moves volumes and stopped sandboxes off nodes.
 
 The pure module `scheduler.moves` chooses the moves, and the state machine decides how each ends.
 """

@@ -1,4 +1,4 @@
-"""Finds and saves the versions of recordings. Each version is an image (docs/adr/0155).
+"""Finds and saves the versions of recordings. Each version is an image.
 
 So replicas, drains, quotas and exports need no code for recordings. A node saves its new answers as
 one more layer, and one node at a time does that. An older version goes only when a later one is as

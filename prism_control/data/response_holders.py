@@ -1,7 +1,7 @@
 """Chooses the node from which another node reads a download.
 
 Only the leader's memory records which node has cached which response. A new leader lets one node
-download each response again, unless a node finds it on its own disk (docs/adr/0154).
+download each response again, unless a node finds it on its own disk.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""The leader's task that copies each saved sandbox, as a snapshot (docs/adr/0166).
+"""The leader's task that copies each saved sandbox, as a snapshot.
 
 The snapshot is then replicated to a second node or the object store, like any other snapshot.
 """

@@ -1,4 +1,4 @@
-"""Tells the data directory of a node from its older copies, by a counter (docs/adr/0271).
+"""Tells the data directory of a node from its older copies, by a counter.
 
 An agent with a session raises the counter on its disk, and then reports it. A registration with a
 lower number needs `--take-over`, so an old image cannot replace newer files. A clone with equal

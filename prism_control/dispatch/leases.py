@@ -1,4 +1,4 @@
-"""Renews the leases of nodes, on a stream of its own (docs/adr/0016).
+"""Renews the leases of nodes, on a stream of its own (docs/adr/0252).
 
 A renewal also tells the node which of its grants have ended (docs/adr/0079).
 

@@ -18,7 +18,7 @@ class CommitWatch:
     """Checks that new entries are committed within 10 ms, and announces important commits.
 
     The leader sends new entries only to as many followers as a commit needs, and tells them with
-    the next heartbeat what is committed (docs/adr/0033). If a follower hangs, or if clients of
+    the next heartbeat what is committed. If a follower hangs, or if clients of
     followers wait for a change, this class makes the leader send everything to all followers.
 
     Args:

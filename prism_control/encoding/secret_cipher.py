@@ -1,7 +1,5 @@
 """Encrypts secrets and passwords before they enter the log, and decrypts them for agents.
 
-See docs/adr/0073.
-
 The name and the project are authenticated too, so that nobody who can write to a disk can give one
 secret the name of another. A replaced value stays in the log until snapshots have replaced that
 part. Agents get values apart from their assignments, which they write to their journal.

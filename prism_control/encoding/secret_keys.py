@@ -1,7 +1,5 @@
 """The files with the keys for secrets: that of `--secrets-key`, and the cluster's own.
 
-See docs/adr/0073.
-
 No key is in the replicated state, because backups would contain it. The cluster's own key travels
 ahead of the messages of each Raft stream, so a member that has an encrypted value also has its key.
 The leader encrypts only with a key that all members have: otherwise the next leader could lose the

@@ -1,4 +1,4 @@
-"""Which members count for a majority, and why the others do not (docs/adr/0273).
+"""Which members count for a majority, and why the others do not.
 
 A follower behind a closed port still sends requests for votes, so a recent message proves nothing.
 The leader counts a member while its match index grows, or while it has all entries and answers

@@ -65,8 +65,8 @@ class Replication:
         #: Whether the next `send_all` sends missing entries and the commit index to every follower.
         self.replicates_to_all = False
         #: The followers whose copies completed the last commit: as many as a commit needs besides
-        #: the leader. New entries are sent to them immediately and to the others a little later
-        #: (docs/adr/0033). If empty, new entries are sent to all followers immediately.
+        #: the leader. New entries are sent to them immediately and to the others a little later.
+        #: If empty, new entries are sent to all followers immediately.
         self._quorum_followers: tuple[MemberId, ...] = ()
 
     def configure(self, configuration: Configuration) -> None:

@@ -6,7 +6,7 @@ other. During a turn, the free capacity of some nodes is held for that shape.
 
 Held capacity counts towards the share of the waiting project, as if its sandboxes were running
 already. A turn has a time limit, and no other project can take its capacity. Between two turns, all
-blocked sandboxes can use the capacity (docs/adr/0124).
+blocked sandboxes can use the capacity.
 
 Turns are only in the leader's memory. A start, a resume, an update and a move know their node, so
 the leader writes into their command how much is held there, and the state machine leaves that free.

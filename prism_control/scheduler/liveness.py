@@ -14,7 +14,7 @@ the node and is stored in its row, not the one that this leader would send now.
 A node's silence is not counted while the node waits for the leader: while the leader is stalled,
 and while the leader has not yet answered the node's registration.
 
-While an agent is stalled, its lease keeper holds the lease (docs/adr/0262). That postpones only the
+While an agent is stalled, its lease keeper holds the lease. That postpones only the
 loss: the node is SUSPECT, because it cannot start sandboxes.
 
 From the moment that the leader proposes a loss, it answers no renewal of that node. Only a new

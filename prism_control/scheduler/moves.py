@@ -1,4 +1,4 @@
-"""Decides which volumes and stopped sandboxes move, and to which nodes (docs/adr/0140)."""
+"""Decides which volumes and stopped sandboxes move, and to which nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which saved sandboxes need a copy (docs/adr/0166)."""
+"""Decides which saved sandboxes need a copy."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ may run the previous or the next release, so:
 - `project` is the project in which a command looks for its sandbox; empty means the default
   project.
 - For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only when
-  `Machine.command_version` has reached this version: then all members know it (docs/adr/0023).
+  `Machine.command_version` has reached this version: then all members know it.
 
 A feature checks the version where its request arrives, also on a follower: a leader of the old
 release would ignore a new field, and do the rest.

@@ -1,6 +1,6 @@
 """Machines and zones, whose nodes fail together, and the choice of nodes that do not.
 
-`farthest` decides for all kinds of replicas (docs/adr/0277).
+`farthest` decides for all kinds of replicas.
 
 It prefers another zone, then another machine, then any other node. Distance is only a preference:
 otherwise the loss of one of two zones would stop the other one. After a failed copy, the next node

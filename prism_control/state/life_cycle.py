@@ -186,7 +186,7 @@ def evict(
 
 
 def stop_to_move(tables: Tables, row: SandboxRow, message: str, grace_ms: int) -> None:
-    """Stop a sandbox whose node is to be empty. It then moves with its disk (docs/adr/0140).
+    """Stop a sandbox whose node is to be empty. It then moves with its disk.
 
     It starts again by itself only with the policy RESCHEDULE. The owners of other sandboxes do not
     expect that their programs are gone, so they must get an error.

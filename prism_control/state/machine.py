@@ -2,7 +2,7 @@
 
 The messages in rows and in `Refused` are part of the replicated state, and members of different
 releases apply the same log. So a new message that is written during `apply` needs a new command
-version (docs/adr/0023).
+version.
 """
 
 from __future__ import annotations

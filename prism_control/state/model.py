@@ -150,7 +150,7 @@ PREEMPTING: Final = "PREEMPTING"
 
 
 class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
-    """The checkpoint of a sandbox that is paused to disk: its saved memory (docs/adr/0166).
+    """The checkpoint of a sandbox that is paused to disk: its saved memory.
 
     Attributes:
         copy: Reference of a snapshot with the same disk and memory; empty if there is none yet.

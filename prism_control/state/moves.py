@@ -1,7 +1,6 @@
 """Moves of volumes and stopped sandboxes to another node: the row, and its commands.
 
-The rules are in docs/adr/0140. See `state.commands` before you change a command, and `state.model`
-before you change a row.
+See `state.commands` before you change a command, and `state.model` before you change a row.
 
 A move is a row, and exists only while its data cannot change. The step that starts, places, deletes
 or loses one of its sandboxes, or removes one of its volumes, also drops the row. So does the loss,

@@ -2,7 +2,7 @@
 
 Each region has its own state and works alone. It keeps a copy of the tokens and projects of each
 other region, as that region has them. So nothing has to be agreed on, and only the region in which
-a token or a project was created can change it (docs/adr/0117). But each region can revoke each
+a token or a project was created can change it. But each region can revoke each
 token.
 
 With one managing region, or one Raft over all regions, nobody could create a token while a region

@@ -1,4 +1,4 @@
-"""The commands for the copies of saved sandboxes (docs/adr/0166).
+"""The commands for the copies of saved sandboxes.
 
 See `state.commands` before you change one.
 """

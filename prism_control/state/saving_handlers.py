@@ -1,4 +1,4 @@
-"""What happens to a sandbox whose memory is saved, and to its copy (docs/adr/0166).
+"""What happens to a sandbox whose memory is saved, and to its copy.
 
 Invariant: saved programs run at most once, because two copies would send the same mail twice, and
 sign with the same nonce. Only an assignment with a new epoch and `resumes` starts them, and the

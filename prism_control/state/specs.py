@@ -62,7 +62,7 @@ NO_RESOURCES: Final = ResourceAmounts()
 
 
 class KeptRoom(Struct, frozen=True, array_like=True, gc=False):
-    """Resources that the scheduler reserves on a node for other sandboxes (docs/adr/0124).
+    """Resources that the scheduler reserves on a node for other sandboxes.
 
     The leader adds it to each command that takes room without a placement. Such a command gets no
     room on any other node, because the scheduler was not asked about that one.

@@ -1,4 +1,4 @@
-"""The copies in the object store, and the folders that can be removed (docs/adr/0139).
+"""The copies in the object store, and the folders that can be removed.
 
 A folder has three states, in this order: uploading, referenced by copies, and garbage. It never
 returns to an earlier state, and its name is never used again. So any node can remove garbage at any

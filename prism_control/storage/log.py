@@ -4,8 +4,7 @@ LMDB is copy-on-write, so after a crash each transaction is either complete or a
 checksums, so each entry and each record has its own CRC-32C.
 
 An LMDB transaction needs two disk flushes, one after the other. A small write therefore goes to the
-tail file, which needs one flush. Later it moves into LMDB together with many others
-(docs/adr/0029).
+tail file, which needs one flush. Later it moves into LMDB together with many others.
 """
 
 import errno

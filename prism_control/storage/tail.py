@@ -1,4 +1,4 @@
-"""The tail file: holds the newest writes of the log, each durable after one flush (docs/adr/0029).
+"""The tail file: holds the newest writes of the log, each durable after one flush.
 
 The file has a fixed size and is written in full when it is created, so later writes allocate no
 disk space. Each record has a header, a digest and a payload, and is padded to whole blocks. A block

@@ -39,7 +39,7 @@ _OUTPUT_BYTES_MAX: Final = 4 * MIB
 _LARGE_OUTPUT_BYTES_MAX: Final = 32 * MIB
 #: The messages of a response that has exceeded its limit.
 _INCOMPLETE: Final = ("OUTPUT_TRUNCATED", "FILE_TOO_LARGE")
-#: The real wait for a CPU can exceed a node's estimate by this factor (docs/adr/0239).
+#: The real wait for a CPU can exceed a node's estimate by this factor.
 _WAIT_MARGIN: Final = 1.5
 #: Each file costs a call.
 _FILES_MAX: Final = 1000

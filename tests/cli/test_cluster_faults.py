@@ -1,4 +1,4 @@
-"""No interface gives a result for a command that the cluster has spoiled (docs/adr/0254)."""
+"""No interface gives a result for a command that the cluster has spoiled (docs/adr/0235)."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,4 +1,4 @@
-"""Each interface tells its reader where the node has dropped output (docs/adr/0010)."""
+"""Each interface tells its reader where the node has dropped output."""
 
 import asyncio
 import pickle

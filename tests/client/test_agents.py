@@ -1,4 +1,4 @@
-"""Which agents go on after a lost node, and with which command (docs/adr/0266)."""
+"""Which agents go on after a lost node, and with which command."""
 
 import re
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""Each call outlasts each sequence of temporary faults (docs/adr/0248).
+"""Each call outlasts each sequence of temporary faults (docs/adr/0285).
 
 The model: a call ends with the first answer that is not a temporary fault, or at its timeout.
 """

@@ -1,4 +1,4 @@
-"""The disk of a node changes or loses chunks (docs/adr/0238)."""
+"""The disk of a node changes or loses chunks."""
 
 import asyncio
 import hashlib

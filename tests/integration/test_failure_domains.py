@@ -1,4 +1,4 @@
-"""Replicas go to different machines and zones, and `info` says when they cannot (docs/adr/0277)."""
+"""Replicas go to different machines and zones, and `info` says when they cannot."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A node keeps its lease and its sandboxes while its agent is stalled (docs/adr/0262).
+"""A node keeps its lease and its sandboxes while its agent is stalled.
 
 The leases have their real duration.
 """

@@ -1,4 +1,4 @@
-"""No files of a sandbox stall its node: large work runs in workers (docs/adr/0233)."""
+"""No files of a sandbox stall its node: large work runs in workers."""
 
 import asyncio
 import contextlib

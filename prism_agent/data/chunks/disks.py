@@ -1,4 +1,4 @@
-"""Converts a disk file to a blob, and a blob to a disk file (docs/adr/0140).
+"""Converts a disk file to a blob, and a blob to a disk file.
 
 A chunk is a part of the disk at a multiple of `CHUNK_BYTES`. Parts that are all zeros have no
 chunk.

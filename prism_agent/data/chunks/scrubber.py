@@ -1,4 +1,4 @@
-"""Finds the chunks that a node's disk has damaged or lost, and gets them again (docs/adr/0238).
+"""Finds the chunks that a node's disk has damaged or lost, and gets them again.
 
 Each read verifies its chunk too: ext4 and XFS have no checksums for data, and the server cannot
 know who has filled the page cache. That costs about a second of CPU time for each GiB of first

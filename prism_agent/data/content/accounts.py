@@ -1,4 +1,4 @@
-"""The limit of the content store, and each project's share of it (docs/adr/0244)."""
+"""The limit of the content store, and each project's share of it."""
 
 import contextlib
 import errno

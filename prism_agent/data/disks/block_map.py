@@ -1,4 +1,4 @@
-"""Tracks the blocks that a VM has written since it started from a snapshot (docs/adr/0182).
+"""Tracks the blocks that a VM has written since it started from a snapshot (docs/adr/0160).
 
 The disk of such a machine has only these blocks, each in its usual place. QEMU reads all other
 blocks from the snapshot. The map is a qcow2 image whose external data file is the disk:

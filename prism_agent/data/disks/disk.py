@@ -2,7 +2,7 @@
 
 The file has the size of the sandbox's disk limit, but takes only the space of its contents. So a
 full disk is ENOSPC inside the sandbox, and other sandboxes do not notice. The user ids on the disk
-are those inside the sandbox (docs/adr/0044-a-disk-for-each-sandbox.md).
+are those inside the sandbox.
 
 Project quotas would need an option of the node's file system that many kernels lack. With btrfs
 subvolumes, random writes were two to five times slower, and one damaged file system would affect
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 #: File name of a sandbox's disk, in the sandbox's directory.
 DISK: Final = "disk"
 #: The first bytes of a VM disk. The file system follows the header. The node must never mount
-#: such a disk, nor check it: a guest has written its bytes (docs/adr/0161).
+#: such a disk, nor check it: a guest has written its bytes (docs/adr/0160).
 GUEST_MAGIC: Final = b"PRISM GUEST DISK 1\n"
 #: The rest of the header describes a saved machine, if there is one (`saved_machine.py`).
 GUEST_HEADER: Final = GUEST_MAGIC.ljust(4096, b"\0")

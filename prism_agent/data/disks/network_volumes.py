@@ -7,7 +7,7 @@ volume.
 
 If a node is lost, its claim is not released, and the node may only be cut off: it can still write
 much later, also after its sandboxes have ended. So the next node does not use the same file. It
-copies it, and what the old node still writes goes to a file that nobody reads (docs/adr/0069).
+copies it, and what the old node still writes goes to a file that nobody reads.
 
 A node can also stop at any line of this module, and continue when others have used the volume. So
 a node first writes its claim and then looks for later ones: of two nodes, at least one sees the

@@ -1,4 +1,4 @@
-"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0164).
+"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0160).
 
     | header | the guest's disk | memory | state of the devices | running execs |
 

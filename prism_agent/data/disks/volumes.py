@@ -1,7 +1,7 @@
 """Volumes: disks that outlive sandboxes, and that several sandboxes of the node can mount.
 
 Each sandbox gets its own mount of the same file system, so that the files have the user ids inside
-the sandbox (docs/adr/0060). The kernel unmounts the disk with the last sandbox.
+the sandbox. The kernel unmounts the disk with the last sandbox.
 
 The sizes of volumes are not subtracted from the disk space that the node offers.
 """

@@ -1,4 +1,4 @@
-"""Checks the layers that other nodes have indexed (docs/adr/0179).
+"""Checks the layers that other nodes have indexed.
 
 The id of a blob depends only on the archive of its layer. So a node that has the archive can
 compute the id again. That also covers the metadata that the kernel mounts.

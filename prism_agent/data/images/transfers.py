@@ -87,7 +87,7 @@ class Transfers:
     """Stores layers, within the limits of the disk and of projects.
 
     A project gets a layer only by uploading or pulling all of it, even if another project has the
-    same layer (docs/adr/0062). So a digest neither grants nor reveals another project's layer.
+    same layer. So a digest neither grants nor reveals another project's layer.
 
     Args:
         content: Stores the layers.

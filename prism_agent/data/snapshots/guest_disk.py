@@ -1,4 +1,4 @@
-"""Reads the disk of a virtual machine with system calls in its guest (docs/adr/0245).
+"""Reads the disk of a virtual machine with system calls in its guest (docs/adr/0160).
 
 Root in the guest can make up each answer. So the answers have limits in bytes, entries and time,
 and their result must be a tree that an honest sandbox could have too.

@@ -1,4 +1,4 @@
-"""The snapshot of a virtual machine: one blob with its disk and its memory (docs/adr/0182).
+"""The snapshot of a virtual machine: one blob with its disk and its memory (docs/adr/0160).
 
 The device of the blob has the format of `disks/saved_machine.py`. Each block that is not all zeros
 is a chunk. The header block and the blocks after the memory are stored in the blob's metadata

@@ -1,4 +1,4 @@
-"""Sends the files of a disk to another node, which writes them to a new disk (docs/adr/0172).
+"""Sends the files of a disk to another node, which writes them to a new disk.
 
 So no kernel mounts a file system that another node has written. The blob is a layer blob without
 the EROFS metadata. Its chunks do not enter the store on either node: the sender notes where they

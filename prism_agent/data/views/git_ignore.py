@@ -1,4 +1,4 @@
-"""Finds the files of a view that git ignores, without running git (docs/adr/0183).
+"""Finds the files of a view that git ignores, without running git.
 
 Rules do not apply to tracked files, so this also reads git's index. The earlier view decides for
 the files that it has, so a new rule cannot hide an edit.

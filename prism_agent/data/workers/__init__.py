@@ -1,4 +1,4 @@
-"""Runs work on files, whose size a tenant chooses, in processes of its project (docs/adr/0233).
+"""Runs work on files, whose size a tenant chooses, in processes of its project.
 
 A job begins in the agent, and starts again in a worker as soon as it is large. So a small step
 costs no round trip. Later jobs for the same disk go straight to that worker, which keeps the disk's

@@ -1,4 +1,4 @@
-"""Declares what workers do, and what they may ask of the agent (docs/adr/0233).
+"""Declares what workers do, and what they may ask of the agent.
 
     class Counter(Grant):                  # stays in the agent
         @request

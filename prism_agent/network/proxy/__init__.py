@@ -1,4 +1,4 @@
-"""The HTTP proxy of sandboxes: it adds secrets to requests, and serves downloads (ADR 84).
+"""The HTTP proxy of sandboxes: it adds secrets to requests, and serves downloads.
 
 The proxy is transparent, because many programs ignore HTTPS_PROXY, and tasks cannot be changed. It
 is one process for each project, because one for each sandbox would take 25 MB. It serves the

@@ -1,4 +1,4 @@
-"""Answers the requests of one connection from the agent's store of downloads (docs/adr/0154)."""
+"""Answers the requests of one connection from the agent's store of downloads."""
 
 import asyncio
 import contextlib

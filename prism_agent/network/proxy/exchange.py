@@ -332,7 +332,7 @@ class Exchange:
 
 
 class ModelExchange(Exchange):
-    """Serves one connection to the model of a sandbox (docs/adr/0265).
+    """Serves one connection to the model of a sandbox.
 
     Args:
         begin_turn: Takes the method and the path of a request, and returns when the model may get

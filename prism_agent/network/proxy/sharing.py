@@ -1,7 +1,7 @@
 """Decides which requests can share a response, and adapts it to each request (no I/O).
 
 For a shared request, the host receives only the parts that are in the cache key. So no sandbox can
-poison the response that another sandbox gets (docs/adr/0154).
+poison the response that another sandbox gets.
 
 Passing on all headers and trusting `Vary` would not be safe, because hosts forget it. No lifetime
 is guessed from `Last-Modified`: an index and its packages would expire at different times.

@@ -1,4 +1,4 @@
-"""Restricts the capabilities of a file call to the files of its sandbox (ADR 14).
+"""Restricts the capabilities of a file call to the files of its sandbox.
 
 The capabilities of root in a sandbox apply only to files whose user and group are mapped into the
 sandbox. A thread cannot enter the sandbox's user namespace, so the capabilities of a file call

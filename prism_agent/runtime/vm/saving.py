@@ -1,4 +1,4 @@
-"""Saves a running VM, and resumes a saved one (docs/adr/0164, 0165). All functions block."""
+"""Saves a running VM, and resumes a saved one (docs/adr/0160). All functions block."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""Limits the CPU time of execs, and estimates how long they wait for a CPU (docs/adr/0239).
+"""Limits the CPU time of execs, and estimates how long they wait for a CPU.
 
 The limit uses the counter of the sandbox's cgroup: RLIMIT_CPU counts whole seconds, and each
 process separately. The wait is the sampled time in which any thread was runnable, minus the time

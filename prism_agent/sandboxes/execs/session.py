@@ -1,4 +1,4 @@
-"""Shell sessions: each command has a new shell, which loads and saves a file (docs/adr/0241).
+"""Shell sessions: each command has a new shell, which loads and saves a file.
 
 The sandbox controls that file, so the agent never reads it.
 

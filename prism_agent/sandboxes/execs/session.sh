@@ -1,4 +1,4 @@
-# Loads the state of a shell session, and defines the functions that save it (docs/adr/0241).
+# Loads the state of a shell session, and defines the functions that save it.
 # It runs in the sandbox: in bash, or else in dash or BusyBox. session.py sets its inputs.
 #
 # The file of a session has the last exit status in its first line, and then shell code.

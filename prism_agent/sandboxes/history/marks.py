@@ -41,7 +41,7 @@ _MARKS_MAX: Final = 10_000
 #: The characters that a turn keeps of the method and the path.
 _TURN_TEXT_LENGTH: Final = 200
 #: Claude Code saves its session up to 0.1 s after its request, and cannot resume from an earlier
-#: step. So in a restorable sandbox, a turn of Anthropic's API waits first (docs/adr/0266).
+#: step. So in a restorable sandbox, a turn of Anthropic's API waits first.
 _SESSION_WAIT_S: Final = 0.2
 _MESSAGES_PATH: Final = "/v1/messages"
 

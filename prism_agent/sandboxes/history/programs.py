@@ -64,7 +64,7 @@ class _Process(NamedTuple):
 
 
 class Agents:
-    """Tells agents from the programs that they have started (docs/adr/0265).
+    """Tells agents from the programs that they have started.
 
     The agent is the processes that a command has at its first turn. If an earlier prism-agent has
     started the command, they are unknown, and all its processes count as other programs.

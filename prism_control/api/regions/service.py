@@ -1,4 +1,4 @@
-"""RegionService: connects this cluster with others (docs/adr/0117)."""
+"""RegionService: connects this cluster with others."""
 
 import asyncio
 import contextlib

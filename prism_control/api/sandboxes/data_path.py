@@ -79,7 +79,7 @@ _UPLOADS: Final = ("WriteFile", "WriteArchive")
 
 
 def _check_may_read_logs(me: caller.Caller, row: SandboxRow) -> None:
-    """Refuse the logs to a viewer if programs can print secrets there (docs/adr/0058)."""
+    """Refuse the logs to a viewer if programs can print secrets there."""
     if hides_output(row.spec):
         raise PermissionDeniedError(
             f"the programs of sandbox {row.name} can print its secrets, so its logs need the role "

@@ -98,7 +98,7 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
     async def CreateNodeGrant(
         self, request: pb.CreateNodeGrantRequest, context: Context
     ) -> pb.NodeGrant:
-        """Return a grant that reads the state of one node (docs/adr/0276)."""
+        """Return a grant that reads the state of one node."""
         me = caller.identity.get()
         if not self._may_call_nodes(me):
             raise WrongStateError("a grant needs a token: send one to the region of the node")

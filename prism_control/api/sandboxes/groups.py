@@ -1,4 +1,4 @@
-"""Serves the single creates and deletes that workers and followers send together (ADR 270).
+"""Serves the single creates and deletes that workers and followers send together.
 
 This code knows only the usual course of a call, and how to refuse it in an overload. It hands all
 other cases to the ordinary handlers, from the point that the call has reached.

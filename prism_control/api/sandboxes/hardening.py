@@ -1,4 +1,4 @@
-"""Checks the options that harden and tune a sandbox as Docker's do (docs/adr/0280).
+"""Checks the options that harden and tune a sandbox as Docker's do.
 
 Each option is a field of the spec, which the launcher and the supervisor apply at the start. A
 wrapper such as `setpriv` is missing in many images, and another interface could leave it out.

@@ -173,7 +173,7 @@ def _complete_spec(
 def _with_protection(
     spec: Spec, request: sandbox_pb2.CreateSandboxRequest, project: str, machine: Machine
 ) -> Spec:
-    """Return a spec with the defaults for the loss of a node, and of `history` (docs/adr/0253)."""
+    """Return a spec with the defaults for the loss of a node, and of `history`."""
     row = machine.project(project)
     of_project = OnNodeLoss.RESTORE if row is not None and row.restores else OnNodeLoss.LOST
     default = OnNodeLoss(request.spec.default_on_node_loss or of_project)

@@ -1,4 +1,4 @@
-"""Handles a node's report of a forged image on the leader (docs/adr/0179).
+"""Handles a node's report of a forged image on the leader.
 
 The report itself can be false. So the leader removes nothing: each node checks its own replica.
 """

@@ -148,7 +148,7 @@ class ImportHandler:
     async def _send_to_both(
         self, node: NodeRow, witness: NodeRow, requests: AsyncIterator[Any], context: Context
     ) -> Sequence[image_pb2.Image]:
-        """Send an archive to two nodes, and return the images if both agree (docs/adr/0179).
+        """Send an archive to two nodes, and return the images if both agree.
 
         Raises:
             WrongStateError: The nodes disagree, or the witness has failed.

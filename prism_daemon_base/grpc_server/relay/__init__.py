@@ -1,4 +1,4 @@
-"""Calls that one process takes and another one serves: of workers, and of followers (ADR 270).
+"""Calls that one process takes and another one serves: of workers, and of followers.
 
 A *front end* (an API worker, or a follower) takes a call, and a *back end* serves it. They exchange
 the frames of one iteration of the event loop at a time, so a single call never waits for others.

@@ -1,4 +1,4 @@
-"""`run_agent` and the adapters: an agent goes on, or its loss is reported (docs/adr/0266)."""
+"""`run_agent` and the adapters: an agent goes on, or its loss is reported."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""The option `model`: what a sandbox reaches, and the steps of its requests (docs/adr/0265)."""
+"""The option `model`: what a sandbox reaches, and the steps of its requests."""
 
 import asyncio
 import contextlib

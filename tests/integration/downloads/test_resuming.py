@@ -1,4 +1,4 @@
-"""The programs of a turn, and which lost agents may resume (docs/adr/0265)."""
+"""The programs of a turn, and which lost agents may resume."""
 
 import asyncio
 from pathlib import Path

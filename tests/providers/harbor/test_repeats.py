@@ -1,4 +1,4 @@
-"""Which commands of Harbor may run again after a lost node (docs/adr/0266)."""
+"""Which commands of Harbor may run again after a lost node."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-/* A library that QEMU loads first (LD_PRELOAD). It makes the guest's memory private (docs/adr/0164).
+/* A library that QEMU loads first (LD_PRELOAD). It makes the guest's memory private (docs/adr/0160).
  *
  *   PRISM_MEMORY=BYTES,LISTENER,FILE,OFFSET,PARTS
  *

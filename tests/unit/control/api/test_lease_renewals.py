@@ -1,4 +1,4 @@
-"""Nothing that an agent and the leader exchange delays the renewal of a lease (docs/adr/0016)."""
+"""Nothing that an agent and the leader exchange delays the renewal of a lease (docs/adr/0252)."""
 
 import asyncio
 import time

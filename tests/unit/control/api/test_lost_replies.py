@@ -1,4 +1,4 @@
-"""Each RPC has a retry class, and keeps its promise if the first reply is lost (docs/adr/0284).
+"""Each RPC has a retry class, and keeps its promise if the first reply is lost (docs/adr/0285).
 
 The real connection calls the real services of a leader, without a network between them.
 """

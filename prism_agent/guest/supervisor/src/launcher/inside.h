@@ -3,7 +3,7 @@
 #define PRISM_INSIDE_H
 
 /* Open a path below a directory. No link is followed, and ".." does not lead out of the directory.
- * All paths on a disk are opened with this function: another node may have written it (docs/adr/0172). */
+ * All paths on a disk are opened with this function: another node may have written it. */
 int open_below(int directory, const char *name, int flags);
 /* Like open_below(), for a direct subdirectory. Create it if it is missing. */
 int open_or_make(int parent, const char *name);
