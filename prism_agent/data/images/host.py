@@ -2,6 +2,9 @@
 
 Sandboxes share the node's /usr. The rest of their root directory is built once in the agent's data
 directory: a small /etc, and what package managers need.
+
+The root directory of a container has no idmapped mounts. There the agent uses a copy of the system
+directories, and each release of the container image leaves one of about 300 MB.
 """
 
 import hashlib

@@ -179,7 +179,7 @@ def blob_of(archive: bytes, part_bytes: int) -> str:
 
 
 def test_the_id_of_a_blob_never_changes() -> None:
-    """Otherwise upgraded nodes would take all saved images for forged ones: see docs/adr/0179."""
+    """Otherwise upgraded nodes would take all saved images for forged ones."""
     data = hashlib.shake_128().digest(3 * CHUNK_BYTES + 1)
     files = [file(f"many/{number}", data[: number**2]) for number in range(300)]
     holes = file("holes", data + bytes(9 * CHUNK_BYTES) + data)
