@@ -1,4 +1,10 @@
-"""Explains failed calls, and decides whether a retry can help."""
+"""Explains failed calls, and decides whether a retry can help.
+
+A call ends with its result, with a final error, or at its timeout. No sequence of temporary faults
+ends it earlier. There are three exceptions: a wrong address or certificate shows quickly, a
+transfer from or to a pipe cannot begin again, and QUEUE_FULL goes to the caller, because the
+programs of a sandbox can cause it.
+"""
 
 import time
 from typing import Any, Final
@@ -219,7 +225,7 @@ def is_recovering(error: PrismError) -> bool:
 def retry_delay_s(error: PrismError, backoff: Backoff) -> float | None:
     """Return how long to wait before the next attempt, or None if the error is final.
 
-    This is the one rule for all calls and streams (docs/adr/0248).
+    This is the one rule for all calls and streams (docs/adr/0285).
     """
     if not isinstance(error, RemoteError):
         is_temporary = error.retry == REPEAT

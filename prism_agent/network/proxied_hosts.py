@@ -1,10 +1,13 @@
-"""Connects the proxy with the networks of sandboxes (docs/adr/0084 and 0154).
+"""Connects the proxy with the networks of sandboxes.
 
 In a sandbox, the names of hosts with secrets resolve to the proxy. If the proxy serves the
 downloads, it gets all connections to the HTTP and HTTPS ports. It also gets those to the sandbox's
-model (docs/adr/0265). The proxy connects to the hosts from the sandbox's network, so the sandbox's
+model. The proxy connects to the hosts from the sandbox's network, so the sandbox's
 firewall rules and relay apply to these connections too. That is also true if they pass the
 operator's HTTP proxy.
+
+The operator's proxy gets `CONNECT` with the address that was checked. With a name, it would resolve
+the name again, and the name's owner could then answer with a private address.
 """
 
 import asyncio

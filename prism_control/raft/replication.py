@@ -1,6 +1,10 @@
 """Replication of the leader's log to the followers (§5.3, figure 2).
 
 A new leader creates a new `Replication`, so no state of an earlier term remains.
+
+Replication is "thrifty" (Moraru et al., EPaxos, SOSP 2013, §6): new entries go first to the
+followers that made the last commit. This is safe, because Raft does not prescribe when a leader
+sends its entries. The other followers, and their stale reads, are up to a heartbeat behind.
 """
 
 from __future__ import annotations
@@ -61,8 +65,8 @@ class Replication:
         #: Whether the next `send_all` sends missing entries and the commit index to every follower.
         self.replicates_to_all = False
         #: The followers whose copies completed the last commit: as many as a commit needs besides
-        #: the leader. New entries are sent to them immediately and to the others a little later
-        #: (docs/adr/0033). If empty, new entries are sent to all followers immediately.
+        #: the leader. New entries are sent to them immediately and to the others a little later.
+        #: If empty, new entries are sent to all followers immediately.
         self._quorum_followers: tuple[MemberId, ...] = ()
 
     def configure(self, configuration: Configuration) -> None:

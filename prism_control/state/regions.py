@@ -2,8 +2,11 @@
 
 Each region has its own state and works alone. It keeps a copy of the tokens and projects of each
 other region, as that region has them. So nothing has to be agreed on, and only the region in which
-a token or a project was created can change it (docs/adr/0117). But each region can revoke each
+a token or a project was created can change it. But each region can revoke each
 token.
+
+With one managing region, or one Raft over all regions, nobody could create a token while a region
+or a majority is away. Merging changes later could delete a project here that gets sandboxes there.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """

@@ -7,11 +7,14 @@ volume.
 
 If a node is lost, its claim is not released, and the node may only be cut off: it can still write
 much later, also after its sandboxes have ended. So the next node does not use the same file. It
-copies it, and what the old node still writes goes to a file that nobody reads (docs/adr/0069).
+copies it, and what the old node still writes goes to a file that nobody reads.
 
 A node can also stop at any line of this module, and continue when others have used the volume. So
 a node first writes its claim and then looks for later ones: of two nodes, at least one sees the
 other. And it changes nothing that has a later epoch than its own.
+
+A plain directory on NFS would have neither a size limit nor idmapped mounts. The locks of a file
+server would not fence a node, which can send its old writes again when it is back.
 """
 
 import contextlib

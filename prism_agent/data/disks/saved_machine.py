@@ -1,9 +1,13 @@
-"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0164).
+"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0160).
 
     | header | the guest's disk | memory | state of the devices | running execs |
 
 The header says where the parts are. It is untrusted input: QEMU can write it, and so can other
 nodes. All functions block.
+
+Memory has a fixed place and begins with a chunk, so two snapshots of a machine have the same chunks
+wherever the guest has changed nothing. The memory is in the disk's file so that a machine that is
+paused to disk moves like a stopped one.
 """
 
 import os
