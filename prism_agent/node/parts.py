@@ -271,7 +271,12 @@ class AgentParts:
         DataMetrics(registry, store.chunks, store.fetcher)
         node_images = NodeImages(machine.image, store)
         cluster_images = self._cluster_images = ClusterImages(
-            node_images, store, self._node_id, self.leader_address, self._bucket
+            node_images,
+            store,
+            self._node_id,
+            self.leader_address,
+            self._bucket,
+            is_standalone=not self._settings.control,
         )
         cluster_images.wait_for_leader = self._wait_for_leader
         fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Final
@@ -25,6 +24,7 @@ from prism_agent.data.object_store.folders import FOLDER, StoreSource
 from prism_contract.errors import (
     CopyInProgressError,
     NodeUnreachableError,
+    PermissionDeniedError,
     PrismError,
 )
 from prism_contract.image_names import SNAPSHOT, without_owner
@@ -32,8 +32,6 @@ from prism_contract.rpc.channels import open_channel
 from prism_contract.rpc.status import RemoteError, from_peer_error, to_status
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.objects import is_object, replaced_mount
-
-logger = logging.getLogger(__name__)
 
 #: Maximum attempts of a transfer whose connection breaks.
 _ATTEMPTS: Final = 4
@@ -49,8 +47,9 @@ _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
 _NOT_IN_REGISTRY: Final = frozenset(
     {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
 )
-#: These errors of the leader mean that another region has the image, but this node may not get it.
-_REFUSAL_REASONS: Final = frozenset({"REGION_NOT_ALLOWED", "REGION_UNREACHABLE", "QUOTA_EXCEEDED"})
+#: Only after these answers of the leader is a name the tag of a registry: no region has it, or no
+#: sandbox waits for it to be resolved. After any other error, the name may be that of an object.
+_NOT_AN_OBJECT: Final = frozenset({_NOT_FOUND, PermissionDeniedError.reason})
 
 
 class ClusterImages:
@@ -58,7 +57,7 @@ class ClusterImages:
 
     Objects come from other nodes. Other names are tags of registries, unless the leader finds them
     in another region. The leader is asked first, because somebody else could own the name in a
-    public registry.
+    public registry. So a pull fails while there is no leader.
 
     Args:
         images: The images of this node and of registries.
@@ -66,6 +65,7 @@ class ClusterImages:
         node_id: Id of this node.
         control: Returns the address of the leader; empty if there is no session now.
         bucket: The object store; None means that this node has none.
+        is_standalone: Whether this node has no control plane, and so no leader to ask.
     """
 
     def __init__(
@@ -75,7 +75,10 @@ class ClusterImages:
         node_id: str,
         control: Callable[[], str],
         bucket: Bucket | None = None,
+        *,
+        is_standalone: bool = False,
     ) -> None:
+        self._is_standalone = is_standalone
         self._bucket = bucket
         self._images = images
         self._store = store
@@ -115,7 +118,7 @@ class ClusterImages:
                 if not error.message.startswith("image "):
                     error.message = f"image {without_owner(reference)}: {error.message}"
                 raise
-        if self._store.problem or not self._control():
+        if self._store.problem or self._is_standalone:
             return await self._images.pull(reference, on_progress)
         if found := await self._ask_for_tag(wanted, on_progress):
             return found
@@ -197,12 +200,13 @@ class ClusterImages:
 
         Raises:
             ImageError: It cannot be stored; or the `failure` of its registry, with a hint.
-            PrismError: Another region has it, but is unreachable, or may not send it here.
+            PrismError: The leader does not answer; or another region has the image, but is
+                unreachable, or may not send it here.
         """
         try:
             return await self._fetch(wanted, on_progress)
         except PrismError as error:
-            if isinstance(error, ImageError) or error.reason in _REFUSAL_REASONS:
+            if isinstance(error, ImageError) or error.reason not in _NOT_AN_OBJECT:
                 raise
             note = "; ".join(filter(None, map(error.metadata.get, ("similar", "regions"))))
             if failure is not None and note:
@@ -211,12 +215,6 @@ class ClusterImages:
                     reason=failure.reason,
                     retry_after_s=failure.retry_after_s,
                 ) from None
-            if error.reason != _NOT_FOUND:
-                # For example, the cluster has no leader at the moment.
-                logger.info(
-                    "cannot ask other nodes for an image",
-                    extra={"image": wanted.image, "error": error.message},
-                )
             return None
 
     async def _fetch(self, request: image_pb2.FindImageRequest, on_progress: OnProgress) -> Image:

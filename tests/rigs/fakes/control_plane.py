@@ -6,13 +6,21 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+from prism.image.v1 import image_pb2, image_pb2_grpc
 from prometheus_client import CollectorRegistry
 
 from prism_contract.addresses import Address
-from prism_contract.errors import NotLeaderError
+from prism_contract.errors import NotFoundError, NotLeaderError
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
 from tests.rigs.waiting import ExpiredWaitError
+
+
+class _NoImages(image_pb2_grpc.ImageTransferServiceServicer):
+    """The cluster has no images, so agents ask their registries."""
+
+    async def FindImage(self, request: Any, context: Any) -> image_pb2.FindImageResponse:
+        raise NotFoundError("the cluster does not have it", reason="IMAGE_NOT_FOUND")
 
 
 class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
@@ -50,6 +58,7 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         address = Address("127.0.0.1", port)
         self._server = RpcServer(address, "--api", CallMetrics(CollectorRegistry()))
         self._server.add(agent_pb2_grpc.add_AgentGatewayServicer_to_server, self)
+        self._server.add(image_pb2_grpc.add_ImageTransferServiceServicer_to_server, _NoImages())
         self.address = str(self._server.bind())
         await self._server.start()
 
