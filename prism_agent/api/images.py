@@ -131,13 +131,18 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> tuple[Image, str | None]:
         """Return the image for a request, and the `registry_problem`."""
         image = request.image
-        bytes_max = request.size_bytes_max
+        accepts_cached = request.accept_cached and not image.startswith(SNAPSHOT)
         try:
             if is_object(image) and self._objects is not None:
                 return await self._objects.pull(image, on_progress), None
-            return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), None
+            pulled = await self._store.pull(
+                image,
+                on_progress,
+                size_bytes_max=request.size_bytes_max,
+                waits_if_busy=not (accepts_cached and self._store.find(image)),
+            )
+            return pulled, None
         except RegistryError as error:
-            accepts_cached = request.accept_cached and not image.startswith(SNAPSHOT)
             if not accepts_cached or (cached := self._store.find(image)) is None:
                 raise
             return cached, error.message

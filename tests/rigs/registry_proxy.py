@@ -1,8 +1,32 @@
-"""A TCP proxy in front of a registry, which counts, holds or breaks its transfers."""
+"""A TCP proxy in front of a registry, which counts, refuses, holds or breaks its transfers."""
 
 import asyncio
 import contextlib
+import math
+import re
+import time
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Fault:
+    """What happens to one request. Prism opens a connection for each.
+
+    Attributes:
+        request: A pattern for the start of the request, such as `PUT .*/manifests/`.
+        answer: The status and header lines that the proxy sends at once, instead of forwarding it.
+            `{path}` stands for the request's own path.
+        after_bytes: Without an answer, the transfer breaks if either side has sent more than this.
+        stalls: Whether the transfer stands still instead, and its connection stays open.
+        loses_answer: Whether the transfer breaks when the registry answers.
+    """
+
+    request: str
+    answer: str = ""
+    after_bytes: float = math.inf
+    stalls: bool = False
+    loses_answer: bool = False
 
 
 class Proxy:
@@ -15,10 +39,12 @@ class Proxy:
         self.sent_bytes = 0
         #: Never answer requests with this text, such as the digest of a layer.
         self.hold: str | None = None
-        #: Break the connection that passes this number of bytes; 0: none.
-        self.break_after_bytes = 0
         #: Close new connections at once.
         self.is_down = False
+        #: Each of these hits the next request that it matches, and is then removed.
+        self.faults: list[Fault] = []
+        #: The time and the first line of each request.
+        self.requests: list[tuple[float, str]] = []
         self.connections: list[asyncio.Task[None]] = []
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -32,24 +58,52 @@ class Proxy:
         with contextlib.closing(writer):
             if self.is_down:
                 return
+            first = await reader.read(65536)
+            line = first.partition(b"\r\n")[0].decode("latin1")
+            self.requests.append((time.monotonic(), line))
+            fault = next((it for it in self.faults if re.match(it.request, line)), None)
+            if fault is not None:
+                self.faults.remove(fault)
+            fault = fault or Fault("")
+            if fault.answer:
+                head = fault.answer.format(path=line.split()[1]).replace("\n", "\r\n")
+                writer.write(f"HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n".encode())
+                return
             up_reader, up_writer = await asyncio.open_connection(*self._target.split(":"))
             with contextlib.closing(up_writer):
-                await asyncio.gather(self._ask(reader, up_writer), self._answer(up_reader, writer))
+                await asyncio.gather(
+                    self._ask(first, reader, up_writer, fault),
+                    self._answer(up_reader, writer, fault),
+                )
 
-    async def _ask(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(65536):
+    async def _ask(
+        self, data: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, fault: Fault
+    ) -> None:
+        passed_bytes = 0
+        while data:
             if self.hold is None or self.hold not in data.decode("latin1"):
                 writer.write(data)
+            await _check(fault, passed_bytes := passed_bytes + len(data))
+            data = await reader.read(65536)
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(65536):
+    async def _answer(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, fault: Fault
+    ) -> None:
+        passed_bytes = 0
+        while (data := await reader.read(65536)) and not fault.loses_answer:
             self.sent_bytes += len(data)
             writer.write(data)
             await writer.drain()
-            if 0 < self.break_after_bytes < self.sent_bytes:
-                self.break_after_bytes = 0
-                break
+            await _check(fault, passed_bytes := passed_bytes + len(data))
         writer.close()
+
+
+async def _check(fault: Fault, passed_bytes: int) -> None:
+    """Stall or break a transfer if it has gone far enough."""
+    if passed_bytes > fault.after_bytes:
+        if fault.stalls:
+            await asyncio.Event().wait()
+        raise ConnectionAbortedError
 
 
 @contextlib.asynccontextmanager

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher
 from prism_agent.data.content.progress import OnProgress, PullProgress
@@ -45,25 +45,36 @@ class Pull:
     def __init__(self, name: OwnedName) -> None:
         self.name = name
         self._listeners: list[Callable[[PullProgress], None]] = []
-        self._result: asyncio.Future[Image] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self._result: asyncio.Future[Image] = self._loop.create_future()
+        #: Gets the registry's next answer 429, for which the pull waits.
+        self._throttled: asyncio.Future[ImageError] = self._loop.create_future()
         self._task: asyncio.Task[None] | None = None
 
     def start(self, task: "asyncio.Task[None]") -> None:
         """Set the task that performs the pull."""
         self._task = task
 
-    async def wait(self, on_progress: Callable[[PullProgress], None]) -> Image:
+    async def wait(self, on_progress: OnProgress, *, waits_if_busy: bool) -> Image:
         """Wait until the pull is complete, and return the image.
 
         Args:
             on_progress: Called when the progress changes.
+            waits_if_busy: See `ImageStore.pull`.
 
         Raises:
             ImageError: The pull failed.
         """
         self._listeners.append(on_progress)
+        throttled = self._throttled
+        ends: list[asyncio.Future[Any]] = (
+            [self._result] if waits_if_busy else [self._result, throttled]
+        )
         try:
-            return await asyncio.shield(self._result)
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if not self._result.done():
+                raise throttled.result()
+            return self._result.result()
         finally:
             self._listeners.remove(on_progress)
 
@@ -94,13 +105,21 @@ class Pull:
         for listener in tuple(self._listeners):
             listener(progress)
 
+    def report_throttling(self, error: ImageError) -> None:
+        """Release the waiters that do not wait for a busy registry. Thread-safe."""
+
+        def release() -> None:
+            self._throttled.set_result(error)
+            self._throttled = self._loop.create_future()
+
+        self._loop.call_soon_threadsafe(release)
+
     def counter(self, sizes: Mapping[str, int]) -> Callable[[str, int], None]:
         """Return a thread-safe callback that takes a layer and its bytes received so far.
 
         Args:
             sizes: The size of each layer.
         """
-        loop = asyncio.get_running_loop()
         done = dict.fromkeys(sizes, 0)
         total_bytes = sum(sizes.values())
         due_s = 0.0
@@ -110,7 +129,7 @@ class Pull:
             done[layer] = done_bytes
             if done_bytes == sizes[layer] or time.monotonic() >= due_s:
                 due_s = time.monotonic() + _REPORT_EVERY_S
-                loop.call_soon_threadsafe(
+                self._loop.call_soon_threadsafe(
                     lambda: self.report(PullProgress(sum(done.values()), total_bytes))
                 )
 
@@ -152,14 +171,16 @@ class Puller:
         self.running: dict[OwnedName, Pull] = {}
         self.ask_cluster: AskCluster | None = None
 
-    async def pull(self, name: OwnedName, on_progress: OnProgress, size_bytes_max: int) -> Image:
+    async def pull(
+        self, name: OwnedName, on_progress: OnProgress, size_bytes_max: int, *, waits_if_busy: bool
+    ) -> Image:
         """Start a pull or join the running one, and wait for it. See `ImageStore.pull`."""
         pull = self.running.get(name)
         if pull is None:
             pull = self.running[name] = Pull(name)
             pull.start(self._group.create_task(self._run(pull, size_bytes_max)))
         try:
-            return await pull.wait(on_progress)
+            return await pull.wait(on_progress, waits_if_busy=waits_if_busy)
         finally:
             if pull.is_abandoned:
                 pull.cancel()
@@ -168,7 +189,8 @@ class Puller:
 
     async def _run(self, pull: Pull, size_bytes_max: int) -> None:
         try:
-            remote = await self._lookups.run(pull.name.owner, self._remote.find, pull.name)
+            find = partial(self._remote.find, pull.name, pull.report_throttling)
+            remote = await self._lookups.run(pull.name.owner, find)
             async with self._begin(pull.name, size_bytes_max, remote.config) as transfer:
                 layers = await self._from_cluster(pull, transfer, remote)
                 layers = layers or await self._from_registry(pull, transfer, remote)

@@ -3,7 +3,7 @@
 import contextlib
 import hashlib
 import logging
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Final, NamedTuple
 
 from prism_agent.data.chunks.blob import Blob
@@ -61,7 +61,9 @@ class RegistryReader:
         self._credentials = credentials
         self._registries = registries
 
-    def clients(self, name: OwnedName) -> list[RegistryClient]:
+    def clients(
+        self, name: OwnedName, on_throttled: Callable[[ImageError], None] = lambda _: None
+    ) -> list[RegistryClient]:
         """Return a client for each mirror, and then one for the image's registry."""
         parsed = parse_image(name.name)
         mirrors = self._registries.registry.get(parsed.registry, RegistrySettings()).mirrors
@@ -77,17 +79,20 @@ class RegistryReader:
                 error_prefix=f"image {name}",
                 timeout_s=_IDLE_TIMEOUT_S,
                 fallback=clients[0] if clients else None,
+                on_throttled=on_throttled,
             )
             clients.insert(0, client)
         return clients
 
-    def find(self, name: OwnedName) -> RemoteImage:
-        """Return the variant of an image for this machine.
+    def find(
+        self, name: OwnedName, on_throttled: Callable[[ImageError], None] = lambda _: None
+    ) -> RemoteImage:
+        """Return the variant of an image for this machine. `on_throttled` is for its client.
 
         Raises:
             ImageError: The registry does not return it, or it cannot be used.
         """
-        *mirrors, registry = self.clients(name)
+        *mirrors, registry = self.clients(name, on_throttled)
         for mirror in mirrors:
             with contextlib.suppress(ImageError):
                 return _find(mirror, name)

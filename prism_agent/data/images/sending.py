@@ -145,12 +145,13 @@ async def _push(
         project_only=project_logins_only,
         error_prefix=f"image {name}",
         timeout_s=_PUSH_TIMEOUT_S,
+        pushes=True,
     )
 
     def send_layer(layer: Layer) -> Descriptor:
         packed = layer.packed if trusts_descriptors else None
         if packed is None or not client.has_blob(packed.digest):
-            packed = client.upload(_compressed(_read_layer(store, layer, image)))
+            packed = client.upload(lambda: _compressed(_read_layer(store, layer, image)))
         kind = (
             packed.media_type.rpartition("tar")[2].replace(".", "+")
             if ".tar" in packed.media_type

@@ -307,6 +307,7 @@ class ImageStore(Kind):
         on_progress: OnProgress = lambda _: None,
         *,
         size_bytes_max: int = 0,
+        waits_if_busy: bool = True,
     ) -> Image:
         """Get the image that a registry has under a name, so that a sandbox can start from it.
 
@@ -318,6 +319,8 @@ class ImageStore(Kind):
             reference: A reference as Docker reads it, with its owner.
             on_progress: Called when the progress changes.
             size_bytes_max: The project's remaining quota for a new image; 0 means no limit.
+            waits_if_busy: Whether to wait for a registry that limits pulls. If not, its first
+                refusal is this caller's error, and the pull goes on for other callers.
 
         Raises:
             InvalidArgumentError: The reference is invalid.
@@ -332,7 +335,9 @@ class ImageStore(Kind):
                 reason="IMAGE_NOT_FOUND",
             )
         self.settings.registries.check_pull(parse_image(name.name))
-        return await self.puller.pull(name, on_progress, size_bytes_max)
+        return await self.puller.pull(
+            name, on_progress, size_bytes_max, waits_if_busy=waits_if_busy
+        )
 
     # ── add ──
 

@@ -18,6 +18,7 @@ from prism_agent.data.images.errors import (
     ImageError,
     ImageQuotaError,
     ImportBrokenError,
+    RegistryError,
 )
 from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.layer_files import index_layer
@@ -111,7 +112,7 @@ class Transfers:
     async def begin(self, name: OwnedName, size_bytes_max: int) -> AsyncIterator[Transfer]:
         """Return a transfer. Layers that no image has at the end of the block are removed.
 
-        If the transfer is cancelled or the registry is unreachable, spare layers stay for a retry.
+        If the transfer is cancelled or the registry is down or busy, spare layers stay for a retry.
 
         Raises:
             ImageError: Instead of an OSError of the block.
@@ -123,7 +124,7 @@ class Transfers:
             with lease, storing(name):
                 yield transfer
         except (asyncio.CancelledError, PrismError) as error:
-            is_final = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
+            is_final = isinstance(error, PrismError) and not isinstance(error, RegistryError)
             raise
         finally:
             with contextlib.suppress(OSError):  # the collector tries again

@@ -136,7 +136,7 @@ class Registry:
     def clients(self, name: OwnedName) -> list[Self]:
         return [self]
 
-    def find(self, name: OwnedName) -> RemoteImage:
+    def find(self, name: OwnedName, _on_throttled: object) -> RemoteImage:
         if name.name != PULLED or self.is_gone:
             raise ImageNotFoundError(f"image {name}: the registry does not have it")
         return RemoteImage(self, config_of(self._LAYER), [Descriptor(digest_of(self._LAYER), 1)])

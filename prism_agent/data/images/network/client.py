@@ -15,7 +15,7 @@ import threading
 import time
 import urllib.parse
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from prism_agent.data.images.credentials import IDENTITY_TOKEN, Credentials
@@ -35,7 +35,7 @@ from prism_contract.limits import MIB
 if TYPE_CHECKING:
     from httpx2 import Response
 
-    from prism_agent.data.images.network.transport import Transport
+    from prism_agent.data.images.network.transport import Body, Transport
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,17 @@ _RETRY_S: Final = 1.0
 _CA_RELOAD_S: Final = 60.0
 #: The word boundary prevents quadratic backtracking on a long word.
 _CHALLENGE: Final = re.compile(r'\b(\w+)="([^"]*)"')
-_Body: TypeAlias = bytes | Iterator[bytes] | None
+
+
+class _Answer(NamedTuple):
+    """A successful response.
+
+    Attributes:
+        location: The absolute address for the next request of an upload.
+    """
+
+    body: bytes
+    location: str
 
 
 class RegistryClient:
@@ -73,6 +83,8 @@ class RegistryClient:
         error_prefix: Prefix of error messages; empty means the name of the repository.
         timeout_s: Time without a response after which the registry counts as unreachable.
         fallback: For a mirror, the next place. It continues a download that fails here.
+        pushes: Whether it is for a push, so that its tokens must allow writes.
+        on_throttled: Called before each wait for a registry that has answered 429.
     """
 
     def __init__(
@@ -87,8 +99,12 @@ class RegistryClient:
         error_prefix: str = "",
         timeout_s: float = _TIMEOUT_S,
         fallback: "RegistryClient | None" = None,
+        pushes: bool = False,
+        on_throttled: Callable[[ImageError], None] = lambda _: None,
     ) -> None:
         self.fallback = fallback
+        self._pushes = pushes
+        self._on_throttled = on_throttled
         self.name = f"{address}/{repository}"
         self._error_prefix = error_prefix or f"registry {self.name}"
         self._timeout_s = timeout_s
@@ -142,43 +158,59 @@ class RegistryClient:
         """
         digest = digest_of(data)
         if not self.has_blob(digest):
-            self._finish_upload(self._start_upload(), digest, data)
+            self.upload(lambda: [data])
         return digest
 
-    def upload(self, parts: Iterable[bytes]) -> Descriptor:
-        """Store a blob whose size is not known in advance.
+    def upload(self, read: Callable[[], Iterable[bytes]]) -> Descriptor:
+        """Store a blob whose size is not known in advance. Starts again after a break or a stall.
+
+        The blob is one request, as with Docker. Chunks could be resumed, but no size suits all
+        registries: ECR refuses less than 5 MiB, GHCR more than 4 MiB, and Google's any chunk.
+
+        Args:
+            read: Returns the blob from its start, once for each attempt.
 
         Raises:
             ImageError: The registry cannot be used.
         """
-        digest = hashlib.sha256()
-        size_bytes = 0
+        # All requests share the limits, which would otherwise multiply.
+        retries = Retries()
+        while True:
+            try:
+                return self._upload_once(read, retries)
+            except RegistryError as error:
+                if not self._pause(retries, error):
+                    raise
 
-        def counted() -> Iterator[bytes]:
-            nonlocal size_bytes
-            for part in parts:
+    def _upload_once(self, read: Callable[[], Iterable[bytes]], retries: Retries) -> Descriptor:
+        blob = Descriptor("", 0)
+
+        def measured() -> Iterator[bytes]:
+            nonlocal blob
+            digest = hashlib.sha256()
+            size_bytes = 0
+            for part in read():
                 digest.update(part)
                 size_bytes += len(part)
                 yield part
+            blob = Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
 
-        location = self._start_upload().get("Location", "")
-        _, headers = self._call_required("PATCH", location, counted(), _OCTET_STREAM)
-        self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
-        return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
-
-    def _start_upload(self) -> Any:
-        """Return the headers of the response that begins an upload."""
-        if (response := self._call("POST", "blobs/uploads/", b"")) is None:
+        if (started := self._call("POST", "blobs/uploads/", b"", retries=retries)) is None:
             raise self._error(
                 "the registry has no such repository: check the name, or create it there first",
                 ImageError,
             )
-        return response[1]
-
-    def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
-        location = headers.get("Location", "")
-        location += f"{'&' if '?' in location else '?'}digest={urllib.parse.quote(digest)}"
-        self._call_required("PUT", location, data, _OCTET_STREAM)
+        sent = self._call("PATCH", started.location, measured, _OCTET_STREAM)
+        if sent is not None and blob.digest:
+            query = (
+                f"{'&' if '?' in sent.location else '?'}digest={urllib.parse.quote(blob.digest)}"
+            )
+            stored = self._call("PUT", sent.location + query, b"", _OCTET_STREAM, retries=retries)
+            # If the response to this request was lost, its repetition finds no upload any more.
+            if stored is not None or self.has_blob(blob.digest):
+                return blob
+        text = f"{self._error_prefix}: the registry has dropped an upload: try again"
+        raise RegistryError(text, retry_after_s=_RETRY_S)
 
     def stream_blob(
         self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
@@ -212,9 +244,12 @@ class RegistryClient:
                     retries = Retries()
 
     def _pause(self, retries: Retries, error: ImageError) -> bool:
-        """Wait for the next attempt of a read; return False if there is to be none."""
-        pause_s = retries.pause_after(error)
-        return pause_s is not None and not self._aborted.wait(pause_s)
+        """Wait for the next attempt; return False if there is to be none."""
+        if (pause_s := retries.pause_after(error)) is None:
+            return False
+        if isinstance(error, BusyError) and error.is_throttled and self.fallback is None:
+            self._on_throttled(error)
+        return not self._aborted.wait(pause_s)
 
     def _read_from(self, blob: Descriptor, start: int) -> Iterator[bytes]:
         headers = {"Range": f"bytes={start}-"} if start else {}
@@ -240,7 +275,7 @@ class RegistryClient:
             ImageError: The registry cannot be used.
         """
         response = self._call("GET", f"manifests/{tag}", size_max=MANIFEST_BYTES_MAX)
-        return None if response is None else response[0]
+        return None if response is None else response.body
 
     def read_blob(self, digest: str, size_max: int) -> bytes:
         """Return a blob, whose digest is checked.
@@ -248,7 +283,7 @@ class RegistryClient:
         Raises:
             ImageError: It is missing, too large or damaged, or the registry cannot be used.
         """
-        data, _ = self._call_required("GET", f"blobs/{digest}", size_max=size_max)
+        data = self._call_required("GET", f"blobs/{digest}", size_max=size_max).body
         if digest_of(data) != digest:
             raise self._error(f"it sent damaged data for {digest}", ImageUnusableError)
         return data
@@ -278,26 +313,27 @@ class RegistryClient:
         self,
         method: str,
         path: str,
-        data: _Body = None,
+        data: bytes | None = None,
         kind: str = "",
         size_max: int = _RESPONSE_BYTES_MAX,
-    ) -> tuple[bytes, Any]:
+    ) -> _Answer:
         """Return the response to a request, which must not be "not found"."""
         response = self._call(method, path, data, kind, size_max)
         if response is None:
-            what = path if path.startswith(("blobs/", "manifests/")) else "an upload"
-            raise self._error(f"{what[:80]} is missing", ImageError)
+            raise self._error(f"{path[:80]} is missing", ImageError)
         return response
 
     def _call(
         self,
         method: str,
         path: str,
-        data: _Body = None,
+        data: "Body" = None,
         kind: str = "",
         size_max: int = _RESPONSE_BYTES_MAX,
-    ) -> tuple[bytes, Any] | None:
-        """Send a request; return the body and the headers of the response, or None for 404.
+        *,
+        retries: Retries | None = None,
+    ) -> _Answer | None:
+        """Send a request, again if that may help; return the response, or None for 404.
 
         Args:
             method: The method.
@@ -305,12 +341,13 @@ class RegistryClient:
             data: The body.
             kind: Content type of the body.
             size_max: Larger responses are refused.
+            retries: The failures so far, if several requests share the limits.
 
         Raises:
             ImageError: The registry refuses the request, or cannot be reached.
         """
         headers = {"Content-Type": kind} if kind else {}
-        retries = Retries()
+        retries = retries or Retries()
         while True:
             try:
                 with self._open(method, path, data, headers) as response:
@@ -319,16 +356,18 @@ class RegistryClient:
                     body = _read(response, size_max + 1)
                     if len(body) > size_max:
                         raise self._error("its response is too large", ImageUnusableError)
-                    return body, response.headers
+                    location = response.url.join(response.headers.get("Location", ""))
+                    return _Answer(body, str(location))
             except RegistryError as error:
-                # After a mirror's failure, the caller asks the next place at once.
-                may_repeat = method in ("GET", "HEAD") and self.fallback is None
+                # After a mirror's failure, the caller asks the next place at once. A stream needs
+                # a new upload, because the registry may have kept a part of it.
+                may_repeat = self.fallback is None and not callable(data)
                 if not may_repeat or not self._pause(retries, error):
                     raise
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, data: _Body, headers: dict[str, str]
+        self, method: str, path: str, data: "Body", headers: dict[str, str]
     ) -> Iterator["Response | None"]:
         """Send a request, and return the response; None for 404. It logs in if necessary."""
         scheme = self._find_scheme()
@@ -340,9 +379,8 @@ class RegistryClient:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
                 headers = {**headers, "Accept": _ACCEPTED_MANIFEST_TYPES}
-            # A stream cannot be sent again. The earlier POST that started the upload has already
-            # authenticated.
-            for may_log_in in (not isinstance(data, Iterator), False):
+            # A token can expire at any request, also in the middle of an upload.
+            for may_log_in in (True, False):
                 if self._authorization and address.startswith(origins):
                     headers = {**headers, "Authorization": self._authorization}
                 with self._transport.open(method, address, headers, data) as response:
@@ -354,6 +392,9 @@ class RegistryClient:
                     if not is_challenge or not may_log_in or not self._log_in(challenge):
                         raise self._refused(response)
         except (OSError, ValueError) as error:
+            if isinstance(error, TimeoutError) and callable(data):
+                text = f"{self._error_prefix}: an upload to the registry has stalled: try again"
+                raise RegistryError(text, retry_after_s=_RETRY_S) from None
             raise self._unreachable(error) from None
 
     @property
@@ -390,7 +431,8 @@ class RegistryClient:
         if kind.lower() != "bearer" or not realm.startswith(("https://", f"{self._scheme}://")):
             return False
         # Some registries name no scope, or one that is too small for the next request.
-        scopes = {*fields.get("scope", "").split(), f"repository:{self._repository}:pull"}
+        actions = "pull,push" if self._pushes else "pull"
+        scopes = {*fields.get("scope", "").split(), f"repository:{self._repository}:{actions}"}
         query = {"service": fields.get("service", ""), "scope": sorted(scopes)}
         address = (
             f"{realm}{'&' if '?' in realm else '?'}{urllib.parse.urlencode(query, doseq=True)}"
@@ -405,7 +447,8 @@ class RegistryClient:
             address = realm
             body = urllib.parse.urlencode(form).encode()
             headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        with self._transport.open(method, address, headers, body) as response:
+        # A redirect would hand a body with the refresh token to another server.
+        with self._transport.open(method, address, headers, body, follows=not body) as response:
             if not response.is_success:
                 raise self._refused(response)
             content = _read(response, _RESPONSE_BYTES_MAX)
@@ -429,17 +472,24 @@ class RegistryClient:
             return self._error(
                 "the registry does not allow this: change its settings", ImageDeniedError
             )
+        if response.status_code == 413:
+            return self._error(
+                "a layer is too large for the registry, or for a proxy in front of it: raise that "
+                "limit, or split the layer",
+                ImageError,
+            )
         if response.status_code == 429:
-            text = (
-                f"{self._error_prefix}: the registry limits the number of pulls: wait, or log in "
-                "with `prismctl image login`"
+            text = f"{self._error_prefix}: the registry limits the number of " + (
+                "pushes: try again later"
+                if self._pushes
+                else "pulls: wait, or log in with `prismctl image login`"
             )
             return _busy(BusyError(text, reason="REGISTRY_BUSY"), response)
         # After a redirect, another server can have written the text. So the text is only logged.
         text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
         message = f"{self._error_prefix}: the registry responds with status {response.status_code}"
-        if response.status_code >= 500:
+        if response.status_code >= 500 and response.status_code != 501:  # 501: not implemented
             return _busy(BusyError(f"{message}: try again", retry_after_s=_RETRY_S), response)
         return ImageError(message)
 

@@ -1,4 +1,4 @@
-"""Decides whether a read from a registry is sent again, and when."""
+"""Decides whether a request to a registry is sent again, and when."""
 
 import contextlib
 import email.utils
@@ -9,9 +9,9 @@ from prism_agent.data.images.errors import ImageError, RegistryError
 from prism_contract.backoff import Backoff
 from prism_contract.numerals import is_integer, parse_integer
 
-#: A read gives up after this many failures in a row, unless the registry only throttles it.
+#: A read or an upload gives up after this many failures, unless the registry only throttles it.
 _ATTEMPTS: Final = 4
-#: The sum of the pauses of one read. A registry that asks for more has a quota, not a rate limit.
+#: The sum of the pauses of each. A registry that asks for more has a quota, not a rate limit.
 _PAUSES_S_MAX: Final = 60.0
 _FIRST_PAUSE_S: Final = 0.5
 _PAUSE_S_MAX: Final = 8.0
@@ -39,7 +39,7 @@ def parse_retry_after(text: str) -> float:
 
 
 class Retries:
-    """Counts the failures of one read."""
+    """Counts the failures of one read or upload."""
 
     def __init__(self) -> None:
         self._backoff = Backoff(_FIRST_PAUSE_S, _PAUSE_S_MAX, jitter=0.5)
@@ -51,7 +51,7 @@ class Retries:
         busy = error if isinstance(error, BusyError) else None
         if not (busy and busy.is_throttled):
             self._failures += 1
-            if error.retry_after_s is None or self._failures == _ATTEMPTS:
+            if error.retry_after_s is None or self._failures >= _ATTEMPTS:
                 return None
         # Added, so that nodes that were refused together do not come back together.
         pause_s = (busy.asked_s if busy else 0.0) + self._backoff.next_s()

@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 import httpcore2
 import httpx2
@@ -19,10 +19,12 @@ from prism_contract.limits import MIB
 
 _PORTS: Final = {"http": 80, "https": 443}
 _HEADERS: Final = {"User-Agent": "prism", "Accept-Encoding": "identity", "Connection": "close"}
-#: Redirects that a GET or HEAD request follows. Other methods follow none.
+#: Redirects that a request follows.
 _REDIRECTS_MAX: Final = 10
 #: Each chunk of a body has a high overhead in Python, so small chunks would slow down pulls.
 _PART_BYTES: Final = 1 * MIB
+#: A stream is a function that starts it, because a redirect or a login needs it again.
+Body: TypeAlias = bytes | Callable[[], Iterator[bytes]] | None
 
 
 class _Stream(httpcore2.NetworkStream):
@@ -47,7 +49,11 @@ class _Stream(httpcore2.NetworkStream):
         return b"".join(parts)
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        self._connection.sendall(buffer)
+        try:
+            self._connection.sendall(buffer)
+        except (ConnectionError, ssl.SSLEOFError):
+            # A server can refuse an upload before its end. After this error, httpcore2 reads why.
+            raise httpcore2.WriteError from None
 
     def close(self) -> None:
         self._connection.close()
@@ -75,9 +81,11 @@ class Transport:
         method: str,
         url: str,
         headers: dict[str, str],
-        content: bytes | Iterator[bytes] | None = None,
+        content: Body = None,
+        *,
+        follows: bool = True,
     ) -> Iterator[httpx2.Response]:
-        """Send a request, and return the response. GET and HEAD follow redirects.
+        """Send a request, and return the response. With `follows`, it follows redirects.
 
         Read the body with `iter_raw`. Other methods would decompress it, whatever its size.
 
@@ -86,23 +94,29 @@ class Transport:
             OSError: A connection fails.
             ValueError: A URL or a response is not valid.
         """
+
+        def request_to(target: httpx2.URL | str) -> httpx2.Request:
+            body = content() if callable(content) else content
+            return httpx2.Request(method, target, headers=_HEADERS | headers, content=body)
+
         try:
-            request = httpx2.Request(method, url, headers=_HEADERS | headers, content=content)
-            first = request
-            for redirects_left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
+            request = first = request_to(url)
+            for redirects_left in range(_REDIRECTS_MAX if follows else 0, -1, -1):
                 with self._exchange(request) as response:
                     if request is not first:
                         # Ignore an authentication challenge after a redirect: only the registry may
                         # choose the token server, which gets the password.
                         response.headers.pop("WWW-Authenticate", None)
-                    if not redirects_left or not response.has_redirect_location:
+                    # The other redirects would turn a write into a GET, which stores nothing.
+                    keeps_method = method in ("GET", "HEAD") or response.status_code in (307, 308)
+                    if not (redirects_left and response.has_redirect_location and keeps_method):
                         yield response
                         return
                 target = request.url.join(response.headers["Location"])
                 if (target.scheme, target.netloc) != (first.url.scheme, first.url.netloc):
                     # Registries redirect to storage services, which must not get the credentials.
                     headers = {it: headers[it] for it in headers if it.lower() != "authorization"}
-                request = httpx2.Request(method, target, headers=_HEADERS | headers)
+                request = request_to(target)
         except (httpx2.InvalidURL, httpcore2.ProtocolError) as error:
             raise ValueError(str(error)) from None
 
@@ -132,7 +146,10 @@ class Transport:
                 answer = stack.enter_context(contextlib.closing(connection.handle_request(sent)))
                 connection.READ_NUM_BYTES = _PART_BYTES
                 yield httpx2.Response(
-                    answer.status, headers=answer.headers, content=answer.iter_stream()
+                    answer.status,
+                    headers=answer.headers,
+                    content=answer.iter_stream(),
+                    request=request,
                 )
             except httpcore2.RemoteProtocolError:
                 if stream.has_ended:

@@ -21,7 +21,7 @@ from tests import needs
 from tests.rigs.image_builder import file, layer
 from tests.rigs.programs import ROOT, environment
 from tests.rigs.registry import Registry, open_registries
-from tests.rigs.registry_proxy import Proxy, run_proxy
+from tests.rigs.registry_proxy import Fault, Proxy, run_proxy
 from tests.rigs.stores import open_images, query, records_in
 from tests.rigs.waiting import until
 from tests.unit.agent.data.images.small_images import (
@@ -131,7 +131,7 @@ async def test_download_goes_on_where_its_connection_broke(
     registry: Registry, proxy: Proxy, tmp_path: Path
 ) -> None:
     registry.push(small_image(tmp_path / "layout", layer([file("a", _content("a"))])), "half:1")
-    proxy.break_after_bytes = 3 * MIB // 4
+    proxy.faults = [Fault("GET .*/blobs/", after_bytes=3 * MIB // 4)] * 2  # the first is too small
     async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         assert read(await store.pull(f"{proxy.address}/half:1"), "a") == _content("a")
     assert MIB < proxy.sent_bytes < 3 * MIB // 2

@@ -8,10 +8,11 @@ import socket
 import subprocess
 import sys
 from unittest.mock import patch
+from urllib.parse import parse_qs
 
 import pytest
 
-from prism_agent.data.images.credentials import Credentials
+from prism_agent.data.images.credentials import IDENTITY_TOKEN, Credentials
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.manifests import Descriptor, digest_of
@@ -95,7 +96,69 @@ def test_push_to_a_registry_on_the_default_port_of_http(
 
     monkeypatch.setattr(socket, "create_connection", only_port_80)
     with run_server(_WithLogin) as registry:
-        assert client_with_login(address).upload([b"data"]).size == 4
+        assert client_with_login(address).upload(lambda: [b"data"]).size == 4
+
+
+def test_a_push_renews_its_token_although_the_registry_names_no_scope() -> None:
+    class WithShortTokens(_WithLogin):
+        """Each token is good for one request."""
+
+        def do_GET(self) -> None:
+            if self.path.startswith("/token?"):
+                scopes.extend(parse_qs(self.path.partition("?")[2])["scope"])
+                valid.add(f"Bearer {len(scopes)}")
+                self.answer(200, f'{{"token": "{len(scopes)}"}}')
+            elif self.headers["Authorization"] in valid:
+                valid.clear()
+                super().do_GET()
+            else:
+                self._read_body()
+                realm = f'Bearer realm="http://{self.server.address}/token"'
+                self.answer(401, WWW_Authenticate=realm)
+
+        do_POST = do_PATCH = do_PUT = do_GET  # noqa: N815
+
+    scopes: list[str] = []
+    valid: set[str] = set()
+    with run_server(WithShortTokens) as registry:
+        registries = open_registries(registry.address).registries
+        client = RegistryClient(registry.address, "app", Credentials(None), registries, pushes=True)
+        assert client.upload(lambda: [b"data"]) == Descriptor(digest_of(b"data"), 4)
+    assert scopes == ["repository:app:pull,push"] * 3
+
+
+def test_the_address_of_an_upload_is_relative_to_its_last_request() -> None:
+    class Relative(Internal):
+        def do_POST(self) -> None:
+            self._read_body()
+            paths.append(self.path.partition("&")[0])
+            self.answer(202, Location=f"1?state={len(paths)}")
+
+        do_PATCH = do_PUT = do_POST  # noqa: N815
+
+    paths: list[str] = []
+    with run_server(Relative) as registry:
+        client_of(registry).upload(lambda: [b"data"])
+    assert paths[1:] == [f"/v2/app/blobs/uploads/1?state={each}" for each in (1, 2)]
+
+
+def test_a_refresh_token_does_not_follow_a_redirect() -> None:
+    class Moved(Internal):
+        def do_GET(self) -> None:
+            self.answer(401, WWW_Authenticate=f'Bearer realm="http://{self.server.address}/token"')
+
+        def do_POST(self) -> None:
+            self._read_body()
+            self.answer(307, Location=f"http://{other.address}/token")
+
+    with run_server(Internal) as other, run_server(Moved) as registry:
+        credentials = Credentials(None)
+        credentials.set_logins([(registry.address, IDENTITY_TOKEN, "refresh")])
+        registries = open_registries(registry.address, other.address).registries
+        client = RegistryClient(registry.address, "app", credentials, registries)
+        with pytest.raises(ImageError, match="status 307"):
+            client.read_manifest_or_index("1")
+    assert other.connections == 0
 
 
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
@@ -234,7 +297,7 @@ def test_a_push_to_a_missing_repository_says_so() -> None:
     with run_server(WithoutRepositories) as registry:
         client = client_of(registry)
         with pytest.raises(ImageError, match="no such repository"):
-            client.upload([b"data"])
+            client.upload(lambda: [b"data"])
         with pytest.raises(ImageError, match="no such repository"):
             client.add_blob(b"data")
 
