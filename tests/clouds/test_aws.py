@@ -9,6 +9,7 @@ import boto3
 import pytest
 from moto.server import ThreadedMotoServer
 
+from tests.clouds.schemas import check_ec2
 from tests.rigs.fakes.cloud_service import Answer, Request, Service
 from tests.rigs.node_provider import TLS, Provider, check_user_data
 
@@ -135,6 +136,7 @@ class ScarceEc2(Service):
     code = ""
 
     def answer(self, request: Request) -> Answer:
+        check_ec2(request)
         if b"Action=RunInstances" in request.content:
             return Answer(400, REFUSAL.format(self.code))
         return Answer(200, MARKED if b"marked-for-termination" in request.content else SPOT_MACHINE)
@@ -152,6 +154,9 @@ def test_spot_machines_end_and_starts_are_refused(monkeypatch: pytest.MonkeyPatc
             assert fail("start", "cpu-2").endswith(reason)
         cloud.code = "IdempotentParameterMismatch"  # a repeated start with another certificate
         succeed("start", "cpu-2")
+        others = {"subnet": "subnet-1", "security_group": "sg-1,sg-2", "template": "lt-1"}
+        succeed("start", "cpu-2", options={**OPTIONS, **others, "spot": "true"})
+        succeed("stop", "cpu-1")
 
 
 def test_wrong_settings_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:

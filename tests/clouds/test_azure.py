@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
+from tests.clouds.schemas import check_azure_machine
 from tests.rigs.fakes.cloud_service import Answer, Request, Service
 from tests.rigs.node_provider import TLS, Provider, check_user_data
 
@@ -78,6 +79,7 @@ class Azure(Service):
         return Answer(200, {"value": page})
 
     def _put(self, name: str, request: Request) -> Answer:
+        check_azure_machine(request)
         content = request.content
         if self.refusal:
             return self.refusal

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.clouds.schemas import check_google
 from tests.rigs.fakes.cloud_service import Answer, Request, Service
 from tests.rigs.node_provider import TLS, Provider, check_user_data
 
@@ -48,6 +49,11 @@ class ComputeEngine(Service):
     def answer(self, request: Request) -> Answer:
         if "Metadata-Flavor" in request.headers:
             return self._metadata(request.path)
+        answer = self._compute(request)
+        check_google(request, answer)
+        return answer
+
+    def _compute(self, request: Request) -> Answer:
         if request.headers["Authorization"] != "Bearer token":
             return error(401, "authError", "Request had invalid authentication credentials.")
         path = request.path.removeprefix("/compute/v1/")

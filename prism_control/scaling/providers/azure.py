@@ -31,7 +31,8 @@ _NEEDED: Final = ("subscription", "resource_group", "location", "size", "image",
 _OPTIONS: Final = (*_NEEDED, "disk", "spot", "zone", "trusted_launch")
 _ADDRESS: Final = "https://management.azure.com"
 _VERSION: Final = {"api-version": "2024-07-01"}
-_NETWORK_VERSION: Final = "2022-11-01"
+#: The only value that the schema of `_VERSION` has.
+_NETWORK_VERSION: Final = "2020-11-01"
 _USER: Final = "azureuser"
 #: Maximum starts in one call, so that the call ends before its timeout. The cluster asks again for
 #: the missing machines.
