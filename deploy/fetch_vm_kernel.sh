@@ -34,8 +34,8 @@ if [ -n "$package" ]; then
   (cd "$scratch" && apt-get -q -o APT::Sandbox::User="$(id -un)" download "$package" >/dev/null)
   dpkg-deb -x "$scratch"/*.deb "$scratch/root"
 else
-  # Ubuntu does not have this kernel.
-  "$(dirname "$0")/unpack_debian.sh" bookworm "$scratch/root" "?reverse-depends(?exact-name($newest))"
+  # Ubuntu does not have this kernel. With its virtiofsd, a guest needs Linux 6.6 to map files of volumes.
+  "$(dirname "$0")/unpack_debian.sh" trixie "$scratch/root" "?reverse-depends(?exact-name($newest))"
 fi
 version=$(basename "$scratch"/root/boot/vmlinuz-*)
 version=${version#vmlinuz-}

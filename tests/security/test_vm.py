@@ -106,6 +106,8 @@ _AS_QEMU: Final = {
     # It could write the header of the disk while QEMU is frozen for a copy.
     "write_later": "syscall(206, 1, ctypes.byref(ctypes.c_ulong(0)))",
 }
+#: CHOWN, DAC_OVERRIDE, FOWNER, FSETID, SETGID, SETUID, MKNOD and SETFCAP, in the sandbox's ids.
+_SERVER_CAPABILITIES: Final = 0x880000DB
 #: An agent that runs the commands of a file in the place of QEMU and of the file server.
 _REPLACING: Final = f"""
 import json, os, sys
@@ -116,6 +118,7 @@ def command(name):
         return ["env", "PATH=/usr/bin", *json.load(file)]
 qemu.QEMU = "/usr/bin/env"
 qemu.find_file_server = lambda: "/usr/bin/env"
+qemu.check_file_server = lambda: None
 qemu.arguments = lambda _: command("qemu")
 qemu.file_server_arguments = lambda *_, **__: command("server")
 {WITHOUT_TEST}
@@ -178,7 +181,10 @@ def _assert_servers_are_confined(agent: AgentProcess, sandbox: str) -> None:
     servers = [each for each in processes if each.name() == "virtiofsd"]
     assert len(servers) == 2
     for server in servers:
-        assert "\nSeccomp:\t2\n" in Path(f"/proc/{server.pid}/status").read_text()
+        status = Path(f"/proc/{server.pid}/status").read_text()
+        assert "\nSeccomp:\t2\n" in status
+        assert "\nSeccomp_filters:\t2\n" in status  # the jail's and its own
+        assert f"\nCapEff:\t{_SERVER_CAPABILITIES:016x}\n" in status
         assert min(server.uids()) > 65_535
         assert all(each.isdigit() for each in os.listdir(f"/proc/{server.pid}/root"))
 

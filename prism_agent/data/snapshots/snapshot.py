@@ -209,5 +209,6 @@ def explain(name: str, error: OSError) -> SnapshotError:
     text = f"snapshot {plain_name(name)}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return SnapshotDiskFullError(text)
-    is_too_large = error.errno in (errno.E2BIG, errno.EFBIG)
-    return SnapshotError(text, metadata=BY_SANDBOX if is_too_large else None)
+    # It is too large, or a command of a virtual machine does not read its input.
+    is_by_sandbox = error.errno in (errno.E2BIG, errno.EFBIG, errno.EINPROGRESS)
+    return SnapshotError(text, metadata=BY_SANDBOX if is_by_sandbox else None)

@@ -190,6 +190,7 @@ class Launch:
         hardware = self._hardware
         add = self._descriptors.add
         hardware.monitor = add(listen(directory / MONITOR_SOCKET, socket.SOCK_STREAM))
+        hardware.memory_file = add(os.memfd_create("memory", os.MFD_CLOEXEC))
         hardware.is_resumed = saved is not None
         preloaded = add(os.open(library, os.O_RDONLY | os.O_CLOEXEC))
         copies = add(listen(directory / COPIES_SOCKET))

@@ -7,11 +7,14 @@ import contextlib
 import errno
 import json
 import os
+import select
 import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
+
+from prism_agent.data.disks.saved_machine import STATE_BYTES_MAX
 
 #: Sockets in the sandbox's directory: for QEMU's monitor, for save requests to the bridge, and for
 #: the helper that copies the memory.
@@ -53,6 +56,12 @@ class Monitor:
         self._received = b""
         #: The last state of a migration that QEMU has reported.
         self._migration: object = None
+        #: The socket for the state of the devices, until its end. QEMU 7.2 has no `file:` for
+        #: migrations, and QEMU 10 deprecates files with `fd:`.
+        self._stream: socket.socket | None = None
+        self._state = bytearray()
+        #: The part of a state that QEMU has yet to load.
+        self._unsent = memoryview(b"")
 
     def __enter__(self) -> Self:
         try:
@@ -63,6 +72,7 @@ class Monitor:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._close_stream()
         self._socket.close()
 
     def call(self, command: str, descriptors: Sequence[int] = (), **arguments: object) -> object:
@@ -74,19 +84,35 @@ class Monitor:
                 raise OSError(errno.EIO, f"QEMU refuses {command}: {message['error']!a:.300}")
         return message["return"]
 
-    def prepare(self, state: int) -> None:
-        """Give QEMU the file from which it loads the state of its devices, or to which it saves."""
+    def prepare(self) -> None:
+        """Give QEMU the socket through which it saves or loads the state of its devices."""
         self.call("migrate-set-capabilities", capabilities=_CAPABILITIES)
         self.call("migrate-set-parameters", **_PARAMETERS)
-        self.call("getfd", [state], fdname="state")
+        self._stream, other = socket.socketpair()
+        self._stream.setblocking(False)
+        with other:
+            self.call("getfd", [other.fileno()], fdname="state")
 
-    def begin(self, command: str) -> None:
-        """Begin to save (`migrate`) or to load (`migrate-incoming`)."""
+    def begin_save(self) -> None:
+        """Begin to save the state of the devices."""
         self._migration = None
-        self.call(command, uri="fd:state")
+        self.call("migrate", uri="fd:state")
 
-    def finish(self) -> None:
-        """Wait until the migration that `begin` has started is complete."""
+    def finish_save(self) -> bytes:
+        """Return the state that `begin_save` has asked for."""
+        self._wait_for_migration()
+        while self._stream is not None:
+            self._exchange()
+        return bytes(self._state)
+
+    def load(self, state: bytes) -> None:
+        """Load the state of the devices."""
+        self._migration = None
+        self._unsent = memoryview(state)
+        self.call("migrate-incoming", uri="fd:state")
+        self._wait_for_migration()
+
+    def _wait_for_migration(self) -> None:
         while self._migration != "completed":
             if self._migration in ("failed", "cancelled"):
                 raise OSError(errno.EIO, "QEMU cannot transfer the state of its devices")
@@ -115,12 +141,7 @@ class Monitor:
 
     def _read(self) -> dict[str, Any]:
         while b"\n" not in self._received:
-            self._socket.settimeout(max(self._deadline_s - time.monotonic(), 0.001))
-            if not (data := self._socket.recv(_LINE_BYTES_MAX)):
-                raise OSError(errno.EPIPE, "QEMU has ended")
-            self._received += data
-            if len(self._received) > 2 * _LINE_BYTES_MAX or time.monotonic() > self._deadline_s:
-                raise OSError(errno.EPROTO, "QEMU does not answer")
+            self._exchange()
         line, _, self._received = self._received.partition(b"\n")
         try:
             message = dict(json.loads(line))
@@ -129,3 +150,41 @@ class Monitor:
         except (ValueError, TypeError, KeyError, RecursionError):
             raise OSError(errno.EPROTO, "QEMU sends an invalid answer") from None
         return message
+
+    def _exchange(self) -> None:
+        """Wait once, and serve both sockets: QEMU may not answer while the state has to wait."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        if self._stream is not None:
+            poll.register(self._stream, select.POLLOUT if self._unsent else select.POLLIN)
+        if not (ready := dict(poll.poll(max(self._deadline_s - time.monotonic(), 0.001) * 1000))):
+            raise TimeoutError
+        if self._stream is not None and self._stream.fileno() in ready:
+            self._transfer(self._stream)
+        if self._socket.fileno() in ready:
+            if not (data := self._socket.recv(_LINE_BYTES_MAX)):
+                raise OSError(errno.EPIPE, "QEMU has ended")
+            self._received += data
+        if len(self._received) > 2 * _LINE_BYTES_MAX or time.monotonic() > self._deadline_s:
+            raise OSError(errno.EPROTO, "QEMU does not answer")
+
+    def _transfer(self, stream: socket.socket) -> None:
+        """Send or receive the next part of the state."""
+        try:
+            if self._unsent:
+                self._unsent = self._unsent[stream.send(self._unsent) :]
+                if not self._unsent:
+                    stream.shutdown(socket.SHUT_WR)
+            elif data := stream.recv(_LINE_BYTES_MAX):
+                self._state += data
+            else:
+                self._close_stream()
+        except ConnectionError:  # QEMU reports whether the migration has failed
+            self._close_stream()
+        if len(self._state) >= STATE_BYTES_MAX:
+            raise OSError(errno.EFBIG, "the state of the machine's devices is too large")
+
+    def _close_stream(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None

@@ -1,13 +1,18 @@
 """Finds QEMU and its file server, and writes their command lines."""
 
+import contextlib
 import os
 import re
+import socket
+import struct
 import subprocess
+import tempfile
 from dataclasses import dataclass, field
 from typing import Final
 
 from prism_agent.data.disks.disk import GUEST_HEADER
 from prism_agent.errors import StartError
+from prism_agent.limits import START_TIMEOUT_S
 from prism_contract.limits import MIB
 from prism_daemon_base.isolation import MACHINE_OVERHEAD_BYTES
 
@@ -17,6 +22,8 @@ EMULATION: Final = "emulation"
 #: QEMU must be below /usr, because the jail contains no other programs.
 QEMU: Final = "/usr/bin/qemu-system-x86_64"
 _FILE_SERVERS: Final = ("/usr/libexec/virtiofsd", "/usr/lib/qemu/virtiofsd")
+#: The first request of the protocol vhost-user: its number, the version, and the size of its data.
+_GET_FEATURES: Final = struct.pack("=III", 1, 1, 0)
 #: The network between the guest and QEMU. Like all sandbox networks, it uses the RFC 2544 range.
 ADDRESS: Final = "198.18.2.15"
 GATEWAY: Final = "198.18.2.2"
@@ -80,16 +87,66 @@ def find_file_server() -> str:
 
 
 def file_server_arguments(directory: str, listener: int, *, can_change: bool) -> list[str]:
-    """Return the command line of a file server.
+    """Return the command line of a file server. Blocking.
+
+    Debian 12 has QEMU's virtiofsd. Debian 13 and Ubuntu 24.04 have its successor in Rust, which has
+    other options. The program is asked each time, because it can be replaced while the agent runs.
 
     Args:
         directory: The directory to serve.
         listener: Descriptor of the socket to which QEMU is connected.
         can_change: Whether others can change the files while the guest uses them.
     """
-    cache = "cache=auto,timeout=0" if can_change else "cache=always"
-    options = f"source={directory},sandbox=chroot,announce_submounts,xattr,log_level=err,{cache}"
-    return ["virtiofsd", f"--fd={listener}", "--rlimit-nofile=0", "-o", options]
+    common = ["virtiofsd", f"--fd={listener}", "--rlimit-nofile=0"]
+    usage = subprocess.run([find_file_server(), "--help"], capture_output=True, check=False)  # noqa: S603
+    if b"--shared-dir" not in usage.stdout:
+        cache = "cache=auto,timeout=0" if can_change else "cache=always"
+        options = f"source={directory},sandbox=chroot,announce_submounts,xattr,log_level=err"
+        return [*common, "-o", f"{options},{cache}"]
+    return [
+        *common,
+        *(f"--shared-dir={directory}", "--sandbox=chroot", "--announce-submounts", "--xattr"),
+        "--log-level=error",
+        # With file handles, it would keep the capability to open files outside the directory.
+        "--inode-file-handles=never",
+        # With `auto`, this server lets the guest see old files for a second.
+        *(("--cache=never", "--allow-mmap") if can_change else ("--cache=always",)),
+    ]
+
+
+def check_file_server() -> None:
+    """Let a file server answer a request. In a VM, its failure looks like one of KVM. Blocking.
+
+    Raises:
+        StartError: virtiofsd is not installed, or does not work.
+    """
+    program = find_file_server()
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        socket.socket(socket.AF_UNIX) as listener,
+        socket.socket(socket.AF_UNIX) as connection,
+    ):
+        os.mkdir(empty := f"{directory}/empty")
+        listener.bind(path := f"{directory}/socket")
+        listener.listen()
+        connection.settimeout(START_TIMEOUT_S)
+        connection.connect(path)
+        connection.sendall(_GET_FEATURES)
+        with subprocess.Popen(  # noqa: S603
+            file_server_arguments(empty, listener.fileno(), can_change=True),
+            executable=program,
+            pass_fds=[listener.fileno()],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        ) as server:
+            listener.close()  # so that the connection ends with the server
+            answer = b""
+            with contextlib.suppress(OSError):
+                answer = connection.recv(1)
+            server.kill()
+            output = server.communicate()[0].decode("utf-8", "replace").strip()
+    if not answer:
+        raise StartError(f"the file server {program} does not work: {output or 'no output'}")
 
 
 @dataclass(slots=True)
@@ -114,6 +171,7 @@ class Hardware:
         has_ipv6: Whether the network has IPv6.
         disk_bytes: Where its first disk ends in its file.
         monitor: The listening socket for QMP; -1 means that the VM cannot be saved.
+        memory_file: An empty file that stands for the memory of a VM that can be saved.
         is_resumed: Whether it waits for a saved state, and does not boot.
         preloaded: The descriptors for `preload/memory.c`.
     """
@@ -135,6 +193,7 @@ class Hardware:
     has_ipv6: bool = False
     disk_bytes: int = 0
     monitor: int = -1
+    memory_file: int = -1
     is_resumed: bool = False
     preloaded: list[int] = field(default_factory=list)
 
@@ -142,7 +201,7 @@ class Hardware:
     def descriptors(self) -> list[int]:
         """All descriptors that QEMU needs."""
         files = [self.kernel, self.initramfs, self.own_disk, self.modules, *self.layers]
-        files += (self.base, self.block_map)
+        files += (self.base, self.block_map, self.memory_file)
         sockets = [self.channel, self.monitor, *self.shares.values()]
         return [each for each in (*files, *sockets, *self.preloaded) if each >= 0]
 
@@ -157,6 +216,9 @@ def arguments(machine: Hardware) -> list[str]:
     """Return the command line of QEMU."""
     is_kvm = machine.accelerator == KVM
     size = f"{machine.memory_bytes // MIB}M"
+    memory = "memory-backend-memfd"
+    if machine.memory_file >= 0:  # QEMU 10 omits memory from the saved state only if it has a path
+        memory = f"memory-backend-file,mem-path=/proc/self/fd/{machine.memory_file}"
     options = [
         ("-sandbox", _FILTER),
         ("-machine", "q35,memory-backend=ram,sata=off,smbus=off,usb=off,vmport=off,smm=off"),
@@ -165,7 +227,7 @@ def arguments(machine: Hardware) -> list[str]:
         ("-cpu", "host,-vmx,-svm" if is_kvm else "max,-svm,-la57"),
         ("-smp", str(machine.processors)),
         ("-m", size),
-        ("-object", f"memory-backend-memfd,id=ram,size={size},share=on"),
+        ("-object", f"{memory},id=ram,size={size},share=on"),
         ("-display", "none"),
         ("-serial", "stdio"),
         ("-kernel", f"/proc/self/fd/{machine.kernel}"),

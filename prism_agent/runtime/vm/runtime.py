@@ -203,7 +203,7 @@ class VmRuntime(CgroupRuntime):
         if self._cgroups is None:
             raise StartError("vm needs cgroups, to limit machines; see the node's health")
         version = qemu.find_version()
-        qemu.find_file_server()
+        qemu.check_file_server()
         if (path := self._settings.kernel or find_kernel()) is None:
             raise StartError(
                 "vm needs a kernel in /boot (Debian: apt install linux-image-amd64), or that of "

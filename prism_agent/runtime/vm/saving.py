@@ -21,12 +21,7 @@ from prism_agent.data.disks import saved_machine
 from prism_agent.data.disks.block_map import BLOCK_BYTES
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import check_space
-from prism_agent.data.disks.saved_machine import (
-    STATE_BYTES_MAX,
-    SavedMachine,
-    mark_used,
-    write_header,
-)
+from prism_agent.data.disks.saved_machine import SavedMachine, mark_used, write_header
 from prism_agent.data.disks.user import MachineCopy
 from prism_agent.errors import StartError
 from prism_agent.guest.supervisor.protocol import EXECS_MAX
@@ -61,7 +56,9 @@ _RESUME: Final = struct.pack("=Q", 4)
 _ERROR: Final = struct.Struct("=q")
 #: While the bridge does not answer, `on_part` is called and the deadline is checked this often.
 _CHECK_INTERVAL_MS: Final = 100
-#: QEMU_USER in guest/supervisor/src/launcher/jail.c.
+#: Time for the commands of a VM to read the input that waits on the node, before a save fails.
+_INPUT_WAIT_S: Final = 5.0
+#: QEMU_USER in guest/supervisor/src/launcher/jail.h.
 _QEMU_USER: Final = 1
 
 
@@ -85,6 +82,14 @@ def cannot_resume(why: str) -> StartError:
     )
 
 
+def _input_waits() -> BlockingIOError:
+    return BlockingIOError(
+        errno.EINPROGRESS,
+        "a command has not read all its input, and the saved machine would lack a part of it: "
+        "try again when the command has read it, or has ended",
+    )
+
+
 def _send_request(bridge: socket.socket, request: bytes, *descriptors: int) -> None:
     socket.send_fds(bridge, [request], descriptors)
 
@@ -101,14 +106,37 @@ def _read_answer(
             raise TimeoutError
     packet = bridge.recv(_ERROR.size + EXECS_MAX * ENTRY_BYTES)
     error = _ERROR.unpack_from(packet)[0] if len(packet) >= _ERROR.size else errno.EPIPE
+    if error == errno.EINPROGRESS:
+        raise _input_waits()
     if error:
         raise OSError(errno.EIO, f"the machine cannot {step}: {os.strerror(error % 256)}")
     return packet[_ERROR.size :]
 
 
+def _hold(bridge: socket.socket, on_part: Callable[[], None], wait_s: float) -> bytes:
+    """Freeze the disk and the programs when no input waits for them, and return the execs."""
+    deadline_s = time.monotonic() + wait_s
+    while True:
+        _send_request(bridge, _HOLD)
+        try:
+            return _read_answer(bridge, "freeze its disk and its programs", on_part)
+        except BlockingIOError:
+            if time.monotonic() >= deadline_s:
+                raise
+        on_part()
+        time.sleep(_CHECK_INTERVAL_MS / 1000)
+
+
+def _check_no_new_input(bridge: socket.socket) -> None:
+    """End the hold of a stopped VM, and check that no input has come for it since the hold."""
+    bridge.shutdown(socket.SHUT_WR)
+    if bridge.recv(_ERROR.size):
+        raise _input_waits()
+
+
 @contextlib.contextmanager
-def _memory_file(content: bytes = b"") -> Iterator[int]:
-    with open(os.memfd_create("state", os.MFD_CLOEXEC), "r+b") as file:
+def _memory_file(content: bytes) -> Iterator[int]:
+    with open(os.memfd_create("settings", os.MFD_CLOEXEC), "r+b") as file:
         file.write(content)
         file.seek(0)
         yield file.fileno()
@@ -134,7 +162,6 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
     with (
         _translate_timeout(),
         connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET) as bridge,
-        _memory_file(os.pread(file, saved.state_bytes, saved.state_offset)) as state,
         _memory_file(settings) as settings_file,
     ):
         execs = read_execs(directory / _EXECS, file, saved.execs_offset, saved.execs_bytes)
@@ -142,9 +169,8 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
             _send_request(bridge, _ADOPT + entry, ring)
             _read_answer(bridge, "take over a saved exec")
         with Monitor(directory) as monitor:
-            monitor.prepare(state)
-            monitor.begin("migrate-incoming")
-            monitor.finish()
+            monitor.prepare()
+            monitor.load(os.pread(file, saved.state_bytes, saved.state_offset))
             saved_machine.use_up(directory / DISK, directory / saved_machine.SHARED)
             monitor.call("cont")
             _send_request(bridge, _RESUME, settings_file)
@@ -246,6 +272,7 @@ class VmMemory:
                 os.fsync(file)
                 write_header(file, saved)
                 os.fdatasync(file)
+                _check_no_new_input(checkpoint.bridge)
                 self.cgroups.kill(self.runtime_state.cgroup)
             except BaseException:
                 write_header(file, replace(machine, is_used=True))
@@ -287,24 +314,22 @@ class VmMemory:
             self.set_save_limits(True)
             if runtime_state.is_frozen:
                 self.cgroups.thaw(runtime_state.cgroup)
-            with Monitor(directory) as monitor, _memory_file() as state:
-                monitor.prepare(state)
-                _send_request(bridge, _HOLD)
-                entries = _read_answer(bridge, "freeze its disk and its programs", on_part)
+            with Monitor(directory) as monitor:
+                monitor.prepare()
+                # The programs of a paused VM would run during the wait.
+                entries = _hold(bridge, on_part, 0 if runtime_state.is_frozen else _INPUT_WAIT_S)
                 monitor.call("stop")
-                monitor.begin("migrate")
+                monitor.begin_save()
                 execs = hold_execs(directory / _EXECS, entries)
                 size_bytes = self._description().memory_bytes
                 memory = MemoryCopy(directory, runtime_state.uid + _QEMU_USER, size_bytes)
                 stack.callback(memory.close)
-                monitor.finish()
+                state = monitor.finish_save()
                 _check_held(bridge)
                 if resumes_at_once:
                     _send_request(bridge, _GO_ON)
                     monitor.call("cont")
-                if len(content := os.pread(state, STATE_BYTES_MAX, 0)) == STATE_BYTES_MAX:
-                    raise OSError(errno.EFBIG, "the state of the machine's devices is too large")
-            yield _Checkpoint(bridge, memory, content, execs)
+            yield _Checkpoint(bridge, memory, state, execs)
 
     def finish_save(self) -> None:
         """Clean up after a save, also one of an earlier agent process, and resume the VM.

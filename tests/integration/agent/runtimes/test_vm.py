@@ -28,6 +28,7 @@ from tests.rigs.agent.process import AgentProcess, running
 from tests.rigs.agent.steps import (
     FAILED,
     READY,
+    cgroup_pids,
     failure,
     kill_and_restart,
     mounted_disks,
@@ -72,6 +73,21 @@ for port in (81, 82):
     except ConnectionError:
         print("reset")
 """
+#: SQLite's write-ahead log needs a shared mapping too.
+MAPPER = """
+import mmap, sqlite3
+with open("/shared/f", "rb") as file:
+    print(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)[:1].decode())
+database = sqlite3.connect("/own/database")
+print(*database.execute("pragma journal_mode=wal").fetchone())
+database.execute("create table t (c)")
+with open("/own/f", "w+b") as file:
+    file.truncate(6)
+    with mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"mapped"
+print(open("/own/f").read())
+"""
+READER = 'while read line; do stat -c %s /shared/f; echo "<$line>"; done'
 
 
 def assert_is_jailed(qemu: psutil.Process) -> None:
@@ -257,6 +273,35 @@ async def test_a_machine_reaches_its_own_name_alone_and_with_others(
     on_own_name = SERVER.replace('("", 80)', '("own", 81)')
     await agent.start_exec("machine", ["python3", "-c", on_own_name]).read_until(b"up")
     await expect(agent, "plain", {"tcp/own/80": ADDRESS, "tcp/own/81": FIRST})
+
+
+@needs.time_for_vms
+async def test_a_machine_maps_files_of_volumes_sees_changes_at_once_and_names_a_killed_server(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    shared = pb.VolumeMount(path="/shared", volume_id="shared", size_bytes=32 * MIB)
+    own = pb.VolumeMount(path="/own", volume_id="own", size_bytes=32 * MIB)
+    await control_plane.create("writer", spec=pb.SandboxSpec(volumes=[shared]))
+    await agent.sh("writer", "echo 0 >/shared/f")
+    shared.read_only = True
+    await control_plane.create("sb", spec=pb.SandboxSpec(runtime="vm", volumes=[shared, own]))
+    result = await agent.python("sb", MAPPER, timeout_s=120)
+    assert result.stderr == b""
+    assert result.stdout == b"0\nwal\nmapped\n"
+
+    reader = agent.start_exec("sb", ["sh", "-c", READER], stdin=True)
+    for size in range(2, 6):
+        await agent.sh("writer", f"printf %{size}s >/shared/f")
+        await reader.send(stdin=b"%d\n" % size)
+        await reader.read_until(b"<%d>" % size)
+    await reader.send(stdin_eof={})
+    assert (await reader.result()).stdout == b"2\n<2>\n3\n<3>\n4\n<4>\n5\n<5>\n"
+
+    processes = map(psutil.Process, cgroup_pids(agent, "sb"))
+    next(each for each in processes if each.name() == "virtiofsd").kill()
+    await control_plane.wait(lambda: control_plane.reports["sb"].reason == "SUPERVISOR_DIED")
+    start_log = (agent.data_dir / "sandboxes/sb/start.log").read_text()
+    assert "the file server virtiofsd has ended with signal 9" in start_log
 
 
 @needs.time_for_vms

@@ -32,7 +32,15 @@ from tests.rigs.agent.shared_fixtures import (
     control_plane,
     delete_sandboxes,
 )
-from tests.rigs.agent.steps import FAILED, READY, cgroup_pids, kill_and_restart, pause, resume
+from tests.rigs.agent.steps import (
+    FAILED,
+    READY,
+    cgroup_pids,
+    failure,
+    kill_and_restart,
+    pause,
+    resume,
+)
 from tests.rigs.agent.vm import WITHOUT_TEST, find_qemu
 from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.rigs.image_builder import busybox_image, debian_image
@@ -444,6 +452,26 @@ async def test_a_machine_in_its_own_disk_is_used_up_and_is_saved_again_by_its_ch
     assert not any(b"first-value" in each for each in chunks_of(agent, files))
     await control_plane.halt("own", grace_s=0)
     assert b"first-value" not in disk.read_bytes()
+
+
+async def test_a_machine_is_saved_only_when_it_has_all_input_of_its_commands(
+    agent: AgentProcess, control_plane: FakeControlPlane, base: Base
+) -> None:
+    await control_plane.create("reader", spec=base.spec())
+    script = "read line; echo up; until [ -e /tmp/go ]; do sleep 0.1; done; "
+    script += "head -c 180000 | wc -c; cat"
+    command = agent.start_exec("reader", ["sh", "-c", script], stdin=True)
+    # The guest has space for 128 KiB.
+    await command.send(stdin=b"\n" + bytes(180_000))
+    await command.read_until(b"up")
+    assert "has not read all its input" in (await failure(save(agent, "reader", "early"))).message
+    control_plane.set_desired("reader", agent_pb2.DESIRED_STATE_SAVED)
+    await control_plane.wait(lambda: "all its input" in str(control_plane.reports["reader"]))
+    control_plane.set_desired("reader", agent_pb2.DESIRED_STATE_RUNNING)
+    await control_plane.wait_for("reader", READY)
+    await agent.sh("reader", "touch /tmp/go")
+    await command.read_until(b"180000")
+    assert (await save(agent, "reader", "late")).memory_format
 
 
 async def test_a_disk_on_a_snapshot_keeps_its_changes_when_it_grows_is_saved_and_is_restored(

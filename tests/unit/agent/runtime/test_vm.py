@@ -5,6 +5,7 @@ import asyncio
 import contextlib
 import errno
 import io
+import json
 import os
 import socket
 import stat
@@ -13,6 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ import zstandard
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
-from prism_agent.data.disks.saved_machine import SavedMachine, mark_used
+from prism_agent.data.disks.saved_machine import STATE_BYTES_MAX, SavedMachine, mark_used
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.workers.runner import TURNS_MAX
 from prism_agent.errors import StartError
@@ -37,16 +39,17 @@ from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import guest as vm_guest
+from prism_agent.runtime.vm import qemu, sizes
 from prism_agent.runtime.vm import runtime as vm_runtime
-from prism_agent.runtime.vm import sizes
 from prism_agent.runtime.vm.kernel import load_kernel
-from prism_agent.runtime.vm.qemu import IOCTL_KINDS
+from prism_agent.runtime.vm.monitor import MONITOR_SOCKET, Monitor
 from prism_agent.runtime.vm.runtime import VmRuntime
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.usage import count_end
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.limits import MIB
+from tests import needs
 from tests.rigs.programs import run_program
 
 ROOT = Path(__file__).parents[4]
@@ -77,6 +80,68 @@ def test_machines_are_offered_with_a_kernel_and_emulated_only_on_request() -> No
     assert vm_settings("vm", "", AUTO).accelerators == ("kvm", "emulation")
     assert vm_settings(AUTO, "/kernel", "emulation").accelerators == ("emulation",)
     assert vm_settings("vm", "", "kvm").accelerators == ("kvm",)
+
+
+@needs.vm
+async def test_a_file_server_that_fails_is_not_taken_for_a_failure_of_kvm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    qemu.check_file_server()
+    arguments = qemu.file_server_arguments
+    monkeypatch.setattr(
+        qemu, "file_server_arguments", lambda *a, **k: [*arguments(*a, **k), "-o", "unheard"]
+    )
+    journal = Mock(load=lambda: ({}, []))
+    data = Mock(path=tmp_path, network_volumes=None)
+    probe = await VmRuntime(data, journal, Mock(), vm_settings("vm", "", AUTO)).probe(Mock())
+    assert not probe.ready
+    assert probe.message.startswith(f"the file server {qemu.find_file_server()} does not work")
+    assert "unheard" in probe.message
+
+
+def _play_qemu(listener: socket.socket, state: bytes) -> bytes:
+    """Answer a migration only when its state has passed, and return the loaded state."""
+    loaded = b""
+    with listener.accept()[0] as connection, contextlib.ExitStack() as stack:
+        while (request := socket.recv_fds(connection, 4096, 1))[0]:
+            command = json.loads(request[0])["execute"]
+            if command == "getfd":
+                stream = stack.enter_context(socket.socket(fileno=request[1][0]))  # not a file
+            elif command in ("migrate", "migrate-incoming"):
+                with contextlib.suppress(ConnectionError), stream, stream.makefile("rb") as file:
+                    if command == "migrate":
+                        stream.sendall(state)
+                    else:
+                        loaded = file.read()
+                    connection.send(b'{"event": "MIGRATION", "data": {"status": "completed"}}\n')
+            with contextlib.suppress(ConnectionError):
+                connection.send(b'{"return": {}}\n')
+    return loaded
+
+
+def test_the_state_of_the_devices_goes_through_a_socket_and_has_a_limit(tmp_path: Path) -> None:
+    def save() -> bytes:
+        with Monitor(tmp_path) as monitor:
+            monitor.prepare()
+            monitor.begin_save()
+            return monitor.finish_save()
+
+    state = os.urandom(2 * MIB)
+    with (
+        socket.socket(fileno=listen(tmp_path / MONITOR_SOCKET, socket.SOCK_STREAM)) as listener,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        listener.settimeout(60)
+        threads.submit(_play_qemu, listener, state)
+        assert save() == state
+        loaded = threads.submit(_play_qemu, listener, b"")
+        with Monitor(tmp_path) as monitor:
+            monitor.prepare()
+            monitor.load(state)
+        assert loaded.result() == state
+        threads.submit(_play_qemu, listener, bytes(STATE_BYTES_MAX))
+        with pytest.raises(OSError, match="too large"):
+            save()
 
 
 def test_a_machine_has_a_processor_for_each_core_rounded_up(
@@ -253,7 +318,7 @@ def test_qemu_cannot_change_or_trace_a_loop_device(request_number: int, code: in
         f"libc.ioctl(-1, {request_number}, 0); print(ctypes.get_errno())"
     )
     command = [sys.executable, "-S", "-c", program]
-    rules = build_ioctl_filter(IOCTL_KINDS)
+    rules = build_ioctl_filter(qemu.IOCTL_KINDS)
     assert int(subprocess.check_output(command, input=rules)) == code
 
 

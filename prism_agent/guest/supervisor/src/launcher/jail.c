@@ -30,10 +30,7 @@
 #define OPEN_FILES (1024 * 1024)
 /* The launcher's descriptor numbers are below this value (wait.c). */
 #define FDS_END 1024
-/* The users of QEMU and the bridge, as offsets in the ids of the sandbox. */
-#define QEMU_USER 1
-#define BRIDGE_USER 2
-/* The group of both users. The firewall recognizes QEMU's sockets by it (network/policy.py). */
+/* The group of QEMU and the bridge. The firewall recognizes QEMU's sockets by it (network/policy.py). */
 #define NO_GROUP 65534
 
 struct list {

@@ -25,6 +25,10 @@
 
 #include <sys/types.h>
 
+/* The users of QEMU and the bridge, as offsets in the ids of the sandbox. Servers have the offset 0. */
+#define QEMU_USER 1
+#define BRIDGE_USER 2
+
 /* The arguments are those of create_sandbox(). Returns an exit status. */
 int create_jail(int users, uid_t first_id, int argc, char **argv);
 

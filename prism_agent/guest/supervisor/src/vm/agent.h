@@ -49,7 +49,11 @@ struct guest_status {
 enum saving_kind {
     /* The guest freezes its disk and its programs. The response has a `struct saved_exec` for each
      * exec. The programs resume at the next request. The disk is thawed when the connection
-     * ends. */
+     * ends.
+     *
+     * A saved machine lacks the stdin that waits on the node. If there is some, the response is
+     * EINPROGRESS, and the agent can try again. If it ends the hold by shutting down its side of the
+     * connection, it gets that error for stdin that has come since the response. */
     SAVING_HOLD = 1,
     SAVING_GO_ON = 2,
     /* Sent to a new bridge, with an exec and the descriptor of its ring. It has a response. */

@@ -12,11 +12,13 @@
 #include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../connection.h"
 #include "../epoll.h"
 #include "../forward.h"
+#include "../launcher/jail.h"
 #include "../output.h"
 #include "../requests.h"
 #include "../shared_directory.h"
@@ -216,10 +218,20 @@ static void copy_console(void)
         total += (size_t)got;
 }
 
+/* A server that a signal has killed says nothing, and QEMU only reports a broken connection. */
+static void report_failed_servers(void)
+{
+    for (siginfo_t child = {0}; waitid(P_ALL, 0, &child, WEXITED | WNOHANG) == 0 && child.si_pid; child.si_pid = 0)
+        if (child.si_uid == getuid() - BRIDGE_USER && child.si_status != 0)
+            fprintf(stderr, "prism: the file server virtiofsd has ended with %s %d\n",
+                    child.si_code == CLD_EXITED ? "status" : "signal", child.si_status);
+}
+
 static _Noreturn void end(void)
 {
     for (int left = 16; left > 0; left--)
         copy_console();
+    report_failed_servers();
     send_updates();
     exit(0);
 }

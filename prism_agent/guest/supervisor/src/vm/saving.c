@@ -24,11 +24,17 @@ static int saving_fd = -1;
 static uint64_t holds;
 static bool awaits_hold, awaits_resume, has_frozen_disk;
 
-static void end_saving(void)
+static void release_disk(void)
 {
     if (has_frozen_disk)
         send_frame(FRAME_THAW_DISK, 0, NULL, 0);
-    has_frozen_disk = awaits_hold = awaits_resume = false;
+    has_frozen_disk = false;
+}
+
+static void end_saving(void)
+{
+    release_disk();
+    awaits_hold = awaits_resume = false;
     close_fd(&saving_fd);
 }
 
@@ -68,16 +74,24 @@ static void answer(int64_t error, bool with_execs)
  * matches the guest's table at the moment at which the guest is saved. */
 static void hold(bool (*read_channel)(void))
 {
+    struct pollfd fds[2] = {{saving_fd, POLLIN | POLLRDHUP, 0}, {channel_fd, 0, 0}};
+    release_disk(); /* of an earlier attempt */
+    if (has_waiting_input()) {
+        answer(EINPROGRESS, false);
+        return;
+    }
     send_frame(FRAME_HOLD, ++holds, NULL, 0);
     hold_channel(true);
     awaits_hold = has_frozen_disk = true;
-    for (struct pollfd fds[2] = {{saving_fd, POLLIN, 0}, {channel_fd, 0, 0}}; saving_fd >= 0 && !fds[0].revents;) {
+    while (saving_fd >= 0 && !fds[0].revents) {
         bool reads = awaits_hold && read_channel();
         fds[1].events = (short)((reads ? POLLIN : 0) | (flush_channel() ? 0 : POLLOUT));
         poll(fds, 2, POLL_MS);
         if (lease_left_ns() == 0 || fds[1].revents & POLLHUP)
             end_saving();
     }
+    if (saving_fd >= 0 && fds[0].revents & POLLRDHUP && has_waiting_input())
+        answer(EINPROGRESS, false);
     awaits_hold = false;
     hold_channel(false);
     send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0); /* this also thaws the programs */
@@ -164,5 +178,6 @@ void handle_saving_frame(const struct frame *frame, const char *data)
     if (frame->bytes != 1 || !(is_held || (frame->kind == FRAME_RESUMED && awaits_resume)))
         return;
     awaits_hold = awaits_resume = false;
-    answer((unsigned char)data[0], is_held);
+    /* The pipe may have been empty only for a moment, between two parts of a long input. */
+    answer(is_held && !data[0] && has_waiting_input() ? EINPROGRESS : (unsigned char)data[0], is_held);
 }

@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -84,6 +85,15 @@ uint32_t find_stream_of(uint64_t exec, bool *waits)
         if (streams[id].used && streams[id].exec == exec && streams[id].fd >= 0)
             return *waits = streams[id].waits, id;
     return NO_STREAM;
+}
+
+bool has_waiting_input(void)
+{
+    int bytes = 0;
+    for (const struct stream *stream = streams; stream < streams + STREAMS_MAX; stream++)
+        if (stream->used && stream->exec && stream->fd >= 0 && (ioctl(stream->fd, FIONREAD, &bytes) != 0 || bytes > 0))
+            return true;
+    return false;
 }
 
 void forget_streams(void)

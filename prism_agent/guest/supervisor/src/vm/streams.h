@@ -22,6 +22,8 @@ uint32_t find_free_stream(void);
 bool is_free_stream(uint32_t id);
 /* Return the open stream for the stdin of an exec, or NO_STREAM; and whether it waits for FRAME_TAKEN. */
 uint32_t find_stream_of(uint64_t exec, bool *waits);
+/* In the bridge: return whether a pipe has stdin of an exec that was not sent to the guest yet. */
+bool has_waiting_input(void);
 /* In a guest that has a new bridge: end all streams without a frame, except for the stdin of running execs. */
 void forget_streams(void);
 /* Open a stream, which takes ownership of a non-blocking descriptor. With the descriptor -1, the

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import random
 import socket
@@ -36,8 +37,11 @@ OVERDUE = 11
 STDOUT = 12
 HEADER = 14
 STATUS = 15
+HOLD = 16
+HELD = 17
 RESUME = 19
 #: `enum saving_kind` and `struct saving_request` in src/vm/agent.h, up to the header of the exec.
+SAVING_HOLD = 1
 SAVING_ADOPT = 3
 SAVING_RESUME = 4
 SAVING_REQUEST = struct.Struct("=QQQI4x")
@@ -211,6 +215,42 @@ async def test_a_saved_exec_that_times_out_does_not_thaw_the_programs_before_the
     assert CLOCK not in bridge.received_kinds
     await bridge.send(STATUS, 0, bytes(24))
     await bridge.receive(CLOCK)
+
+
+@pytest.mark.parametrize("moment", ["before", "during the freeze", "after it", "never"])
+async def test_a_save_is_told_of_input_that_the_guest_does_not_have(
+    bridge: Bridge, moment: str
+) -> None:
+    def write_at(now: str) -> None:
+        if now == moment:
+            os.write(writing, b"waits")
+
+    async def read_error() -> int:
+        return int.from_bytes(await asyncio.to_thread(saving.recv, 8), "little")
+
+    with contextlib.ExitStack() as stack:
+        ring = Ring.create(bridge.directory / "2.ring", RING_BYTES)
+        stack.callback(ring.close)
+        spec = os.memfd_create("spec")
+        reading, writing = os.pipe()
+        for each in (spec, reading, writing):
+            stack.callback(os.close, each)
+        request = Message(Request.EXEC, 2, 0, wire.EXEC_STDIN)
+        bridge.client.send(request, [spec, ring.fileno(), reading, writing])
+        os.write(writing, b"first")
+        await bridge.receive(DATA)  # without TAKEN, the bridge sends no more
+        saving = stack.enter_context(connect(bridge.directory / "saving", socket.SOCK_SEQPACKET))
+        write_at("before")
+        saving.send(SAVING_REQUEST.pack(SAVING_HOLD, 0, 0, 0))
+        if moment != "before":
+            number, _ = await bridge.receive(HOLD)
+            write_at("during the freeze")
+            await bridge.send(HELD, number, b"\0")
+        if moment in ("after it", "never"):
+            assert await read_error() == 0
+            write_at("after it")
+            saving.shutdown(socket.SHUT_WR)
+        assert await read_error() == (0 if moment == "never" else errno.EINPROGRESS)
 
 
 async def test_random_frames_do_no_harm_and_one_that_is_too_large_ends_the_machine(
