@@ -180,7 +180,7 @@ mutants: install-dev ## Check that tests find known bugs and broken promises: ma
 	$(BIN)/python -m tests.sim.mutants $(ONLY)
 
 ##@ Runtimes and kernels
-.PHONY: runtimes gvisor vm-kernel vm vm-programs cgroup2 systems arm64
+.PHONY: runtimes gvisor vm-kernel vm vm-debian13 vm-programs cgroup2 systems arm64
 
 runtimes: install-dev ## Run the tests that every runtime must pass, and print a table by runtime (as root).
 	$(BIN)/python -m pytest -q tests/integration/agent/suite --table
@@ -199,8 +199,16 @@ VM_TESTS = tests/integration/agent/suite tests/integration/agent/runtimes/test_v
   tests/integration/test_exact_steps.py::test_a_restore_brings_back_a_large_step \
   tests/integration/test_reverse.py::test_a_reverse_forward_streams_in_other_runtimes
 
+# The tests that depend most on the versions of QEMU, virtiofsd and the kernel, and build no image of Debian.
+VM_TESTS_OF_VERSIONS = -k "not openssl" tests/unit/agent/runtime/test_vm.py tests/security/test_vm.py \
+  tests/integration/agent/runtimes/test_vm.py tests/integration/agent/runtimes/test_vm_memory.py
+VM_PYTEST = PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900
+
 vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm TESTS=FILE. The default is emulation, which is slow.
-	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 $(or $(TESTS),--table $(VM_TESTS))
+	$(VM_PYTEST) $(or $(TESTS),--table $(VM_TESTS))
+
+vm-debian13: install-dev ## Test the runtime vm with the QEMU, virtiofsd and kernel of Debian 13 (as root). Optional: ACCELERATOR=kvm TESTS=FILE.
+	tests/vm/debian13.sh env $(VM_PYTEST) $(or $(TESTS),$(VM_TESTS_OF_VERSIONS))
 
 vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \

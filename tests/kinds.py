@@ -190,6 +190,13 @@ KINDS: Final = (
         paths=("prism_agent/runtime/vm/",),
     ),
     Kind(
+        "vm-debian13",
+        60,
+        needs_root=True,
+        programs=("mmdebstrap",),
+        short="it installs a whole Debian with Prism before its first test",
+    ),
+    Kind(
         "providers",
         90,
         short=Short(4, _provider),
