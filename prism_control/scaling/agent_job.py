@@ -41,6 +41,16 @@ rm -f "$data"/*.pem
 # Without its directory, nothing could find a sandbox that is left.
 {program} --data-dir="$data" --purge && rm -rf "$data"
 """
+#: Prints the address from which a machine connects to a control node. No packet is sent.
+#: A name with addresses of both versions gives IPv4.
+_OWN_ADDRESS: Final = """\
+import socket, sys
+found = socket.getaddrinfo(sys.argv[1].strip("[]"), 1, type=socket.SOCK_DGRAM)
+family, kind, *_, target = min(found)
+probe = socket.socket(family, kind)
+probe.connect(target)
+host = probe.getsockname()[0]
+print(f"[{host}]" if ":" in host else host)"""
 
 
 def read_options(given: Mapping[str, Any], own: Set[str]) -> dict[str, str]:
@@ -62,6 +72,11 @@ def flags(options: Mapping[str, str], known: Set[str]) -> list[str]:
         for key, value in options.items()
         if key in known
     ]
+
+
+def address_command(given: Mapping[str, Any]) -> str:
+    """Return a shell command that prints the address of a machine, as control nodes see it."""
+    return shlex.join(["python3", "-c", _OWN_ADDRESS, given["control"][0].rpartition(":")[0]])
 
 
 def script(given: Mapping[str, Any], name: str, options: Mapping[str, str], host: str) -> str:

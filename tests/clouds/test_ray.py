@@ -92,7 +92,9 @@ async def test_jobs_run_for_a_burst_and_leave_after_it(
     def end(job: str) -> None:
         """Kill the process in which Ray watches a job, as when the machine leaves Ray."""
         watchers = (each for each in ray.children(recursive=True) if "JobSupervi" in each.name())
-        next(watchers).kill()
+        watcher = next(watchers)
+        assert watcher.nice() == ray.nice()  # the agent and its sandboxes inherit it
+        watcher.kill()
 
     group = pb.NodeGroup(provider="ray", options={"cpus": "4", "memory": "16Gi"})
     await node_groups.check_burst(tmp_path, monkeypatch, group, jobs, end)

@@ -8,6 +8,8 @@ from prism.node.v1 import node_group_pb2 as pb
 from tests import needs
 from tests.clouds import slurm
 from tests.rigs import node_groups
+from tests.rigs.node_provider import Provider
+from tests.rigs.waiting import wait_for
 
 pytestmark = [needs.root, needs.programs(*slurm.PROGRAMS, remedy="make clouds")]
 
@@ -29,3 +31,22 @@ async def test_jobs_run_for_a_burst_and_leave_after_it(
     with slurm.slurm(tmp_path / "slurm") as configuration:
         monkeypatch.setenv("SLURM_CONF", str(configuration))
         await node_groups.check_burst(tmp_path, monkeypatch, group, jobs, end)
+
+
+def test_a_stopped_job_is_listed_and_can_be_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def state() -> str:
+        return slurm.run("squeue", "--noheader", "--format=%T").strip()
+
+    provider = Provider("slurm", {})
+    with slurm.slurm(tmp_path / "slurm") as configuration:
+        monkeypatch.setenv("SLURM_CONF", str(configuration))
+        flags = ("--job-name=cpu-1", "--comment=prism:cpu", "--output=/dev/null")
+        job = slurm.run("sbatch", "--parsable", *flags, "--wrap=sleep 300").strip()
+        wait_for("the job runs", lambda: state() == "RUNNING")
+        slurm.run("scancel", "--full", "--signal=STOP", job)
+        wait_for("the job has stopped", lambda: state() == "STOPPED")
+        assert provider.succeed("list") == ["cpu-1"]
+        provider.succeed("stop", "cpu-1")
+        wait_for("the end of the job", lambda: not jobs())

@@ -13,7 +13,6 @@ import base64
 import json
 import os
 import re
-import shlex
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
@@ -46,16 +45,6 @@ setsid setpriv --pdeathsig TERM sh -c \
 '[ "$PPID" != "$0" ] || eval "$(echo "$AGENT_JOB" | base64 -d)"' $$ &
 while kill -0 $!; do wait $!; done 2>/dev/null
 """
-#: Prints the address from which a machine connects to a control node. No packet is sent.
-#: A name with addresses of both versions gives IPv4.
-_OWN_ADDRESS: Final = """\
-import socket, sys
-found = socket.getaddrinfo(sys.argv[1].strip("[]"), 1, type=socket.SOCK_DGRAM)
-family, kind, *_, target = min(found)
-probe = socket.socket(family, kind)
-probe.connect(target)
-host = probe.getsockname()[0]
-print(f"[{host}]" if ":" in host else host)"""
 
 
 def _call(method: str, path: str = "", body: object = None) -> Any:
@@ -125,8 +114,7 @@ def _start(given: Mapping[str, Any]) -> None:
     options = agent_job.read_options(given, _RESOURCES.keys())
     resources = _resources(options)
     options.setdefault("cpu", options["cpus"])
-    control = given["control"][0].rpartition(":")[0]
-    host = f"$(python3 -c {shlex.quote(_OWN_ADDRESS)} {shlex.quote(control)})"
+    host = f"$({agent_job.address_command(given)})"
     jobs = _jobs(given)
     for name, exists in jobs.items():
         if not exists:
@@ -139,6 +127,9 @@ def _start(given: Mapping[str, Any]) -> None:
         variables = {
             "AGENT_JOB": base64.b64encode(script.encode()).decode(),
             "RAY_JOB_STOP_WAIT_TIME_S": str(_GRACE_PERIOD_S),
+            # With Ray's niceness of 15, the agent and all its sandboxes would get a thirtieth of
+            # the CPU time of one ordinary process.
+            "RAY_worker_niceness": "0",
         }
         job = {
             "submission_id": name,

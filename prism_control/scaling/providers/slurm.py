@@ -7,6 +7,7 @@ directory for a log file of each job; the options of `sbatch` in `_SBATCH`, and 
 
 import json
 import os
+import pwd
 import re
 import subprocess
 import sys
@@ -25,6 +26,11 @@ _SBATCH: Final = frozenset((
 _GRACE_PERIOD_S: Final = 120
 #: A job takes no new sandboxes when its time limit is nearer than this.
 _ENDING_MINUTES: Final = 10
+#: The name of the machine. Debian and Ubuntu let a machine resolve its own name to 127.0.1.1, where
+#: no control node would reach the agent.
+_HOST: Final = (
+    '$(case $(getent ahosts "$(hostname)") in (127.* | "::1 "*) {address} ;; (*) hostname ;; esac)'
+)
 
 
 class _Job(NamedTuple):
@@ -65,16 +71,29 @@ def _comment(group: str) -> str:
 
 def _jobs(group: str) -> list[_Job]:
     """Return the jobs of a group that wait, run or end."""
-    # A job is CONFIGURING while its machine boots. `--all` includes hidden partitions.
-    states = "--states=PENDING,CONFIGURING,RUNNING,SUSPENDED,COMPLETING"
-    columns = "--format=%A %T %L %j %k"
-    lines = _run("squeue", "--me", "--all", "--noheader", states, columns).splitlines()
+    # No `--states`: RUNNING and PENDING there do not match a job that also has a flag, such as
+    # STOPPED or SIGNALING. `--all` includes hidden partitions.
+    lines = _run("squeue", "--me", "--all", "--noheader", "--format=%A %T %L %j %k").splitlines()
     rows = (line.strip().split(" ", 4) for line in lines)
     return [_Job(*each[:4]) for each in rows if each[4:] == [_comment(group)]]
 
 
+def _export() -> str:
+    """Return the value of `--export` with which a job gets no variable of the control node.
+
+    With NONE, Slurm logs in as the user to get an environment. Since Slurm 25.05, the job does not
+    start if that fails, as it does for the user of Prism's package.
+    """
+    try:
+        shell = pwd.getpwuid(os.getuid()).pw_shell
+    except KeyError:
+        return "NIL"
+    return "NIL" if os.path.basename(shell) in ("nologin", "false") else "NONE"
+
+
 def _start(given: Mapping[str, Any]) -> None:
     options = agent_job.read_options(given, _SBATCH | {"logs"})
+    host = _HOST.format(address=agent_job.address_command(given))
     existing = {job.name for job in _jobs(given["group"])}
     for name in given["names"]:
         if name in existing:
@@ -88,7 +107,7 @@ def _start(given: Mapping[str, Any]) -> None:
             "--nodes=1",
             "--ntasks=1",
             # The environment of the control node has its settings, and perhaps secrets.
-            "--export=NONE",
+            f"--export={_export()}",
             "--chdir=/",
             "--no-requeue",
             "--open-mode=append",
@@ -97,7 +116,7 @@ def _start(given: Mapping[str, Any]) -> None:
             if "logs" in options
             else "--output=/dev/null",
             # Slurm shows the script only to the owner of the job.
-            text=agent_job.script(given, name, options, "$(hostname)"),
+            text=agent_job.script(given, name, options, host),
         )
 
 

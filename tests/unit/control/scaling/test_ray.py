@@ -54,6 +54,7 @@ def test_each_node_is_a_job_for_which_ray_keeps_what_its_agent_offers(ray: Ray) 
     assert job["entrypoint_num_cpus"] == 16
     assert job["entrypoint_memory"] == 64 << 30
     assert job["entrypoint_resources"] == {"prism": 1}
+    assert job["runtime_env"]["env_vars"]["RAY_worker_niceness"] == "0"
     script = base64.b64decode(job["runtime_env"]["env_vars"]["AGENT_JOB"]).decode()
     assert {"--name=cpu-1", "--cpu=16", "--memory=64Gi", "--egress"} <= set(script.split())
     refused = provider.fail("start", "cpu-1", cluster="cl-2")

@@ -1,16 +1,22 @@
 """The provider for Slurm, with programs that stand in for those of Slurm."""
 
 import contextlib
+import io
+import json
 import os
+import pwd
 import signal
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 
 from prism_agent.main import command
 from prism_control.scaling.agent_job import AGENT_FLAGS
+from prism_control.scaling.providers import slurm
 from tests.rigs.node_provider import Provider
 
 #: The queue is a directory with a file for each job: its state, time left, name and comment.
@@ -51,6 +57,7 @@ provider = Provider("slurm", {"partition": "long", "cpus_per_task": "4", "exclus
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "jobs").mkdir()
     programs = {"sbatch": SBATCH, "squeue": SQUEUE, "scancel": SCANCEL, "prism-agent": AGENT}
+    programs |= {"hostname": "echo worker1", "getent": "echo 192.0.2.1 STREAM $2"}
     for name, script in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\nROOT={tmp_path}\n{script}")
         (tmp_path / name).chmod(0o755)
@@ -62,7 +69,7 @@ def test_each_node_is_a_job_that_is_ending_near_its_time_limit(root: Path) -> No
     (root / "jobs" / "mine").write_text("RUNNING 1:00:00 cpu-1 my own job")
     provider.check_life_of_machines(others=[{"group": "other"}])
     flags = set((root / "flags").read_text().split())
-    assert {"--partition=long", "--cpus-per-task=4", "--exclusive", "--export=NONE"} <= flags
+    assert {"--partition=long", "--cpus-per-task=4", "--exclusive"} <= flags
     for number, left in enumerate(("1-00:00:00", "1:00:00", "10:00", "9:59", "UNLIMITED")):
         (root / "jobs" / f"hpc{number}").write_text(f"RUNNING {left} hpc-{number} prism:hpc")
     listed = provider.succeed("list", group="hpc")
@@ -100,6 +107,7 @@ def test_a_job_runs_an_agent_and_removes_its_data_after_sigterm(root: Path) -> N
     assert f"--label={label}\n" in arguments
     assert "--name=hpc-1\n--control=node1:8008,node2:8008\n--on-exit=delete\n" in arguments
     assert f"--data-dir={data}\n" in arguments
+    assert "--listen=worker1:0\n" in arguments
     assert (root / "mode").read_text() == "600\n"
     assert (root / "key").read_text() == key
     assert not (root / "bad").exists()
@@ -125,10 +133,39 @@ def test_the_agent_has_each_flag_that_an_option_can_set() -> None:
     assert {f"--{each}" for each in AGENT_FLAGS} <= known
 
 
-def test_jobs_are_listed_while_their_machine_boots_and_in_hidden_partitions(root: Path) -> None:
+def test_jobs_are_listed_with_each_flag_of_their_state_and_in_hidden_partitions(root: Path) -> None:
     (root / "squeue").write_text(
         "#!/bin/sh\n"
-        'case "$*" in *CONFIGURING*) echo 1 CONFIGURING 1:00:00 hpc-1 prism:hpc ;; esac\n'
+        'case "$*" in *--states*) ;; *) echo 1 STOPPED 1:00:00 hpc-1 prism:hpc ;; esac\n'
         'case "$*" in *--all*) echo 2 RUNNING 1:00:00 hpc-2 prism:hpc ;; esac\n'
     )
     assert provider.succeed("list", group="hpc") == ["hpc-1", "hpc-2"]
+
+
+@pytest.mark.parametrize(
+    ("shell", "export"),
+    [("/bin/bash", "NONE"), ("/usr/sbin/nologin", "NIL"), ("/bin/false", "NIL")],
+)
+def test_slurm_logs_in_only_as_a_user_who_has_a_shell(
+    root: Path, monkeypatch: pytest.MonkeyPatch, shell: str, export: str
+) -> None:
+    given = {"group": "hpc", "options": {}, "names": ["hpc-1"], "control": ["node1:8008"]}
+    monkeypatch.setattr(pwd, "getpwuid", lambda _: Mock(pw_shell=shell))
+    monkeypatch.setattr(sys, "argv", ["slurm", "start"])
+    monkeypatch.setattr(sys, "stdin", io.StringIO(json.dumps(given)))
+    slurm.main()
+    assert f"--export={export}" in (root / "flags").read_text().split()
+
+
+@pytest.mark.parametrize("address", ["127.0.1.1", "::1"])
+def test_an_agent_does_not_listen_on_a_host_name_that_means_loopback(
+    root: Path, address: str
+) -> None:
+    (root / "getent").write_text(f"#!/bin/sh\necho {address} STREAM $2")
+    (root / "python3").symlink_to(sys.executable)
+    (directory := root / "data").mkdir()
+    given = {"control": ["127.0.0.1:8008"], "tls": {"hpc-1": {"key": "secret"}}}
+    provider.succeed("start", "hpc-1", options={"directory": str(directory)}, **given)
+    run_until_sigterm(root / "hpc-1.sh", directory)
+    # The address from which it reaches this control node.
+    assert "--listen=127.0.0.1:0\n" in (root / "arguments").read_text()
