@@ -117,6 +117,18 @@ def test_gateways_may_call_agents_directly() -> None:
     assert ports == {7117, 7118}
 
 
+def test_agents_reach_dns_servers_that_are_no_pods_of_kube_system() -> None:
+    def servers(*options: str) -> list[object]:
+        policies = (it for it in render(*options) if it["kind"] == "NetworkPolicy")
+        rules = (rule for it in policies for rule in it["spec"].get("egress", ()))
+        [rule] = (it for it in rules if {"port": 53} in it.get("ports", ()))
+        return list(rule["to"])
+
+    pods, cache = servers()
+    assert cache == {"ipBlock": {"cidr": "169.254.20.10/32"}}
+    assert servers("--set=networkPolicy.dns=null") == [pods]
+
+
 def test_numbers_and_lists_in_a_file_of_values_become_valid_flags(tmp_path: Path) -> None:
     flags = {"memory": 2**33, "cpu": 0.5, "label": ["a=b", "c=d"], "egress": False, "zram": None}
     values = tmp_path / "values.yaml"

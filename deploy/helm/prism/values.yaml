@@ -89,6 +89,9 @@ networkPolicy:
   web: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: ingress-nginx}}}]
   # Who may read metrics, such as [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   monitoring: []
+  # The DNS servers of agents besides the pods in kube-system, as `to` of a NetworkPolicy; only port 53 is opened.
+  # The default is NodeLocal DNSCache. It uses the network of its machine, so no selector of pods matches it.
+  dns: [{ipBlock: {cidr: 169.254.20.10/32}}]
   # Sandboxes connect to the internet through the network of their agent, if it has the flag `egress`. These
   # addresses are never reachable for agents and sandboxes: private networks, and the cloud's metadata.
   # Agents also pull images: remove the network of your registry if it is private, and name it in agent.registries.

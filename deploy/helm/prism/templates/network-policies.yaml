@@ -76,6 +76,9 @@ spec:
       to:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: kube-system}
+        {{- with .dns }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     - to:
         - ipBlock:
             cidr: 0.0.0.0/0
