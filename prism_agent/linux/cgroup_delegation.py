@@ -33,6 +33,7 @@ def create_agent_cgroup(mounts: CgroupMounts, node_id: str) -> Path:
     """
     if mounts.v2 is None:
         raise OSError(errno.ENOENT, "cgroup v2 is not mounted")
+    _limit_oom_kills(mounts.v2)
     own = mounts.v2 / mounts.own_v2.lstrip("/")
     # A restarted agent begins in the leaf of the previous one, because the kernel does not allow
     # processes in the parent cgroup of the sandboxes.
@@ -69,6 +70,18 @@ def _prepare(parent: Path, node_id: str) -> Path:
         if wanted:
             control.write_text(" ".join(wanted), encoding="ascii")
     return root
+
+
+def _limit_oom_kills(root: Path) -> None:
+    """Let the kernel kill single processes if the container runs out of memory.
+
+    Kubernetes sets memory.oom.group for each container. Then the kernel kills the agent and all
+    sandboxes together with the process that it has chosen. A machine's real root has no such file.
+    """
+    file = root / "memory.oom.group"
+    with contextlib.suppress(OSError):  # the container may not change its own cgroup
+        if file.read_text(encoding="ascii").strip() == "1":
+            file.write_text("0", encoding="ascii")
 
 
 def _move_to_leaf(group: Path, all_processes: bool) -> None:

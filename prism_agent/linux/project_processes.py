@@ -16,8 +16,9 @@ from typing import Final
 
 #: Time to wait for a killed process to exit. Its memory is free only after the exit.
 _EXIT_TIMEOUT_MS: Final = 1000
-#: The OOM score adjustment, the same as for programs in sandboxes.
-_OOM_SCORE: Final = 500
+#: The `oom_score_adj` of sandboxes and of these processes. It is the highest one, because the agent
+#: can have nearly as much: Kubernetes gives 969 to a pod that requests 2 of 64 GiB.
+OOM_SCORE: Final = 1000
 
 #: Guards the set. The descriptor of a process is open as long as the process is in it.
 _lock: Final = threading.Lock()
@@ -97,8 +98,5 @@ def running() -> list[ProjectProcess]:
 
 def raise_oom_score() -> None:
     """Make the OOM killer choose this process and its children before the agent."""
-    file = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(PermissionError):
-        # Kubernetes can give the agent a higher score, which this process has inherited.
-        if int(file.read_bytes()) < _OOM_SCORE:
-            file.write_text(str(_OOM_SCORE), encoding="ascii")
+        Path("/proc/self/oom_score_adj").write_text(str(OOM_SCORE), encoding="ascii")

@@ -26,7 +26,7 @@ def main(directory: Path) -> None:
     # Raft has priority over queries, for CPU time and for memory.
     os.nice(max(0, -os.nice(0)))
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("500")
+        Path("/proc/self/oom_score_adj").write_text("1000")
     with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed control node may still run
         directory.mkdir(mode=0o700, exist_ok=True)

@@ -122,6 +122,14 @@ def test_duckdb_works_in_the_index_worker_of_an_ordinary_user() -> None:
     assert checked(reply).stdout == encode(Reply(parts=["log-0"]))
 
 
+def test_the_oom_killer_prefers_the_index_worker_to_its_control_node(tmp_path: Path) -> None:
+    """Kubernetes gives the control node a score of up to 999."""
+    command = [sys.executable, "-m", "prism_control.archive.main", tmp_path / "index"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as worker:
+        score = Path(f"/proc/{worker.pid}/oom_score_adj")
+        wait_for("the highest score", lambda: score.read_text() == "1000\n")
+
+
 def _error_in_worker(granted: int, path: str, flags: int) -> int | None:
     try:
         JobRunner("red").call(helper_probes.open_through, OpenFile(granted), path, flags)

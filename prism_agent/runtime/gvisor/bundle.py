@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from prism_agent.linux.project_processes import OOM_SCORE
 from prism_agent.runtime.id_ranges import ids_of_sandbox
 from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
 from prism_contract.hardening import DEFAULT_CAPABILITIES
@@ -18,8 +19,6 @@ CAPABILITIES: Final = tuple(f"CAP_{name}" for name in sorted(DEFAULT_CAPABILITIE
 #: capability from its bounding set, so that no program that it starts gets it.
 _MOUNT_CAPABILITY: Final = "CAP_SYS_ADMIN"
 _NAMESPACES: Final = ("pid", "mount", "ipc", "uts", "user")
-#: The `oom_score_adj` of a sandbox. Above 0, the kernel prefers to kill it when memory runs out.
-_OOM_SCORE: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +97,7 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
             "rlimits": rlimits,
             "user": {"uid": 0, "gid": 0},
             "noNewPrivileges": False,
-            "oomScoreAdj": _OOM_SCORE,
+            "oomScoreAdj": OOM_SCORE,
             "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), capabilities),
         },
         "mounts": [

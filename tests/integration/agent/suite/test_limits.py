@@ -8,12 +8,13 @@ from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.linux.cgroups import read_text
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
 from tests.rigs.agent.process import AgentProcess
 from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime
-from tests.rigs.agent.steps import PAUSED, kill_and_restart, limited, pause
+from tests.rigs.agent.steps import PAUSED, cgroup_pids, kill_and_restart, limited, pause
 from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.rigs.waiting import until
 
@@ -288,3 +289,13 @@ async def test_cgroup_v1_refuses_a_memory_limit_below_the_usage(
     await kill_and_restart(agent, control_plane)  # the new agent process tries again
     await control_plane.wait(lambda: not control_plane.reports[sandbox].reason)
     assert (await usage(agent, sandbox)).limits.memory_bytes == 32 * MIB
+
+
+@needs.cgroups
+async def test_the_oom_killer_prefers_sandboxes_even_to_an_agent_in_kubernetes(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    """Kubernetes gives the agent a score of up to 999."""
+    pids = cgroup_pids(agent, await begin(control_plane))
+    # The text is empty for a helper of the start that has ended.
+    assert {read_text(f"/proc/{pid}/oom_score_adj") for pid in pids} - {""} == {"1000\n"}

@@ -83,6 +83,12 @@ def test_v2_skips_missing_swap_and_cpu_controllers(tmp_path: Path) -> None:
     assert written == {"memory.max", "pids.max"}
 
 
+def test_v2_oom_kill_does_not_end_the_whole_container(tmp_path: Path) -> None:
+    (tmp_path / "memory.oom.group").write_text("1\n")
+    cgroup_discovery.find(tree_v2(tmp_path), "node")
+    assert (tmp_path / "memory.oom.group").read_text() == "0"
+
+
 def test_v2_lets_a_sandbox_use_swap_only_while_its_memory_is_moved(tmp_path: Path) -> None:
     group = tmp_path / "sb"
     group.mkdir()

@@ -182,6 +182,23 @@ def test_lower_memory_limit_kills_only_the_largest_process(limited: CgroupsV2) -
             limited.kill("sb")
 
 
+@pytest.mark.usefixtures("limited")  # enables the controllers for the tree
+def test_full_container_of_kubernetes_loses_only_one_process(tree: Path) -> None:
+    (tree / "memory.max").write_text(str(48 << 20))
+    (tree / "memory.swap.max").write_text("0")
+    (tree / "memory.oom.group").write_text("1")
+    groups = CgroupsV2(cgroup_delegation.create_agent_cgroup(CgroupMounts({}, tree), "node"))
+    groups.create("sb", CgroupLimits(1 << 30, 5, 100))
+    with _spawn(groups, "exec sleep 1000") as small:
+        try:
+            with _spawn(groups, "exec python3 -c 'bytearray(b\"x\") * (60 << 20)'") as hog:
+                assert hog.wait(60) == -signal.SIGKILL
+            small.terminate()
+            assert small.wait(60) == -signal.SIGTERM
+        finally:
+            groups.kill("sb")
+
+
 @pytest.fixture
 def unused_controller(tree: Path) -> Iterator[str]:
     """A controller that is enabled for the tree's children during the test."""

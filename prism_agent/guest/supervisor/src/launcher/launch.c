@@ -60,8 +60,8 @@ int prepare_process(rlim_t open_files, int cgroups, char *const *procs_files)
         if (write_value(procs_files[i], "0") != 0)
             return launch_failed(procs_files[i]);
     /* If the machine runs out of memory, the kernel kills sandboxes before the agent and the
-     * control plane. EACCES: the value is higher already, and this process may not lower it. */
-    if (write_value("/proc/self/oom_score_adj", "500") != 0 && errno != EACCES)
+     * control plane. See OOM_SCORE in linux/project_processes.py. */
+    if (write_value("/proc/self/oom_score_adj", "1000") != 0 && errno != EACCES)
         return launch_failed("oom_score_adj");
     /* Core dumps can contain secrets. If the machine pipes them to a program, the kernel ignores a
      * limit of 0, but honours a limit of 1 byte. */
