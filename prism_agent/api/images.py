@@ -15,7 +15,7 @@ from prism_agent.api.pages import cut_page
 from prism_agent.api.requests import Context
 from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.images import data_sets, imports, sending
-from prism_agent.data.images.errors import RegistryError
+from prism_agent.data.images.errors import ImageError, RegistryError
 from prism_agent.data.images.image import Image, StoredImage
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.transfers import storing
@@ -135,11 +135,14 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         try:
             if is_object(image) and self._objects is not None:
                 return await self._objects.pull(image, on_progress), None
+            cached = None
+            with contextlib.suppress(ImageError):  # the registry may replace a damaged image
+                cached = self._store.find(image) if accepts_cached else None
             pulled = await self._store.pull(
                 image,
                 on_progress,
                 size_bytes_max=request.size_bytes_max,
-                waits_if_busy=not (accepts_cached and self._store.find(image)),
+                waits_if_busy=cached is None,
             )
             return pulled, None
         except RegistryError as error:

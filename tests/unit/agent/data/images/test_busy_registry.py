@@ -6,13 +6,14 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from prism.image.v1 import image_pb2
 
 from prism_agent.api.images import ImageService
 from prism_agent.data.images import remote, sending
+from prism_agent.data.images.records import ImageTable
 from prism_agent.data.images.store import ImageStore
 from prism_contract.limits import MIB
 from tests.rigs.image_builder import ImageLayout, file, layer
@@ -146,6 +147,32 @@ async def test_who_accepts_a_cached_image_does_not_wait_for_a_busy_registry(
         assert "number of pulls" in await problem_of_pull(accept_cached=True)
     proxy.faults = []
     assert await patient == "", "it shares the pull, which goes on"
+
+
+async def test_a_damaged_cached_image_does_not_prevent_the_pull_of_a_new_one(
+    registry: Registry, tmp_path: Path
+) -> None:
+    old = Sample(tmp_path / "old", 1000)
+    new = Sample(tmp_path / "new", 1000)
+    reference = f"{registry.address}/{old.name}"
+    settings = open_registries(registry.address)
+    registry.push(old.layout, old.name)
+    async with open_images(tmp_path / "images", settings) as store:
+        damaged = (await store.pull(reference)).digest
+    registry.push(new.layout, old.name)
+    read_config = ImageTable.read_config
+
+    def without_old_config(table: ImageTable, digest: str) -> bytes:
+        return b"" if digest == damaged else read_config(table, digest)
+
+    async with open_images(tmp_path / "images", settings) as store:
+        with patch.object(ImageTable, "read_config", without_old_config):
+            with refused("IMAGE_INVALID", "damaged"):
+                store.find(reference)
+            request = image_pb2.PullImageRequest(image=reference, accept_cached=True)
+            service = ImageService(store, ("n1", "name"), Mock())
+            await service.PullImage(request, Mock(write=AsyncMock()))
+        assert store.get(reference).image.digest != damaged
 
 
 @pytest.mark.parametrize(
