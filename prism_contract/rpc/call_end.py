@@ -1,6 +1,7 @@
 """Captures the status with which a server has ended a client-streaming call."""
 
 import asyncio
+import time
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
@@ -30,6 +31,8 @@ class CallEnd:
         self._error: asyncio.Future[grpc.aio.AioRpcError | None] = (
             asyncio.get_running_loop().create_future()
         )
+        #: When the call ended, on the monotonic clock.
+        self.at_s: float | None = None
         call.add_done_callback(self._on_status)
 
     async def error(self) -> grpc.aio.AioRpcError | None:
@@ -38,6 +41,8 @@ class CallEnd:
         return self._error.result() if done else _error_of(grpc.StatusCode.INTERNAL, BROKEN_WRITE)
 
     def _on_status(self, call: Any) -> None:
+        if self.at_s is None:
+            self.at_s = time.monotonic()
         code = _result(call.code())
         details = _result(call.details())
         if self._error.done() or details == BROKEN_WRITE:

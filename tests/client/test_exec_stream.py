@@ -17,14 +17,17 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncExec, Exec, WrongStateError
 from prism_client.aio.connection import Connection
+from prism_client.aio.streams import execs, requests
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
 from prism_client.sync import event_loop
-from prism_contract.errors import DeadlineError
+from prism_contract.errors import DeadlineError, SandboxSavedError
+from prism_contract.rpc import call_end
 from tests.rigs.fakes import prism as fake_prism
 from tests.rigs.fakes.prism import BROKEN, FakePrism
+from tests.rigs.waiting import until
 
 
 def _idle() -> AsyncMock:
@@ -94,6 +97,37 @@ async def test_input_that_may_be_lost_is_an_error_or_a_notice(
             with pytest.raises(ClientError) as caught:
                 await stream.receive()
             assert caught.value.reason == "INPUT_INCOMPLETE"
+
+
+@pytest.mark.parametrize("is_long_before_break", [False, True])
+async def test_a_late_reconnection_does_not_hide_that_input_may_be_lost(
+    fake: FakePrism,
+    connection: Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    is_long_before_break: bool,
+) -> None:
+    clock = Mock(**{"monotonic.return_value": 0.0})
+    for module in (execs, requests, call_end):
+        monkeypatch.setattr(module, "time", clock)
+    fake.breaks.append((2, SandboxSavedError("the command is saved with its sandbox")))
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    await stream.send_input(b"some")
+    await stream.receive()
+    if is_long_before_break:
+        clock.monotonic.return_value += 60
+    [command] = fake.execs.values()
+    command.receive(pb.ExecRequest(stdin=b"of another client"))
+    await stream.receive()
+    await until(lambda: stream._opened().has_ended)  # noqa: SLF001
+    clock.monotonic.return_value += 3600
+    command.receive(pb.ExecRequest(stdin_eof={}))
+    if is_long_before_break:
+        assert isinstance(await stream.receive(), pb.ExecExit)
+    else:
+        with pytest.raises(ClientError) as caught:
+            await stream.receive()
+        assert caught.value.reason == "INPUT_INCOMPLETE"
 
 
 async def test_input_that_was_not_sent_yet_is_not_lost(

@@ -668,7 +668,8 @@ class ExecStream:
             if lost is not None:
                 return lost
         sent_at_s = self._input_sent_at_s
-        if sent_at_s is None or time.monotonic() - sent_at_s > _INPUT_ARRIVED_S:
+        # The time since the break does not count: a saved sandbox can resume days later.
+        if sent_at_s is None or self._opened().open_until_s - sent_at_s > _INPUT_ARRIVED_S:
             return []
         if not self._may_lose_input:
             raise ClientError(
@@ -684,6 +685,7 @@ class ExecStream:
         is_background.set(True)
         with suppress(RemoteError):  # `receive` sees that the connection broke again
             for piece, sequence in lost:
+                self._input_sent_at_s = time.monotonic()
                 await call.write(self._request_type(stdin=piece, stdin_sequence=sequence))
             if self._is_input_at_end:
                 await call.write(self._request_type(stdin_eof=Empty()))

@@ -1,6 +1,7 @@
 """Calls of methods that take a stream of requests."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -108,6 +109,11 @@ class RequestStream:
     def has_ended(self) -> bool:
         """Whether the server, or `cancel`, has ended the call. Then nothing can be sent."""
         return bool(self._call.done())
+
+    @property
+    def open_until_s(self) -> float:
+        """When the call ended, on the monotonic clock. The present time if it is still open."""
+        return time.monotonic() if self._end.at_s is None else self._end.at_s
 
     async def write(self, request: Any) -> bool:
         """Send a request. Return False if the server has ended the call without an error.
