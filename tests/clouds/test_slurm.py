@@ -50,3 +50,6 @@ def test_a_stopped_job_is_listed_and_can_be_ended(
         assert provider.succeed("list") == ["cpu-1"]
         provider.succeed("stop", "cpu-1")
         wait_for("the end of the job", lambda: not jobs())
+        monkeypatch.setenv("SQUEUE_STATES", "all")
+        assert state() == "CANCELLED"
+        assert provider.succeed("list") == []

@@ -53,9 +53,11 @@ class _Job(NamedTuple):
 
 def _run(*command: str, text: str = "") -> str:
     """Run a program of Slurm, and return its output."""
+    # With variables such as SQUEUE_STATES, `squeue` would hide jobs, or list ended ones.
+    variables = {key: value for key, value in os.environ.items() if not key.startswith("SQUEUE_")}
     try:
         result = subprocess.run(  # noqa: S603
-            command, input=text, capture_output=True, text=True, check=False
+            command, input=text, capture_output=True, text=True, check=False, env=variables
         )
     except FileNotFoundError:
         raise SystemExit(f"{command[0]} is missing: install Slurm's commands here") from None

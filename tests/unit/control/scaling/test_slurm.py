@@ -142,6 +142,16 @@ def test_jobs_are_listed_with_each_flag_of_their_state_and_in_hidden_partitions(
     assert provider.succeed("list", group="hpc") == ["hpc-1", "hpc-2"]
 
 
+def test_the_user_s_settings_for_squeue_do_not_list_ended_jobs(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SQUEUE_STATES", "all")
+    (root / "squeue").write_text(
+        '#!/bin/sh\n[ -z "$SQUEUE_STATES" ] || echo 1 CANCELLED 1:00:00 hpc-1 prism:hpc\n'
+    )
+    assert provider.succeed("list", group="hpc") == []
+
+
 @pytest.mark.parametrize(
     ("shell", "export"),
     [("/bin/bash", "NONE"), ("/usr/sbin/nologin", "NIL"), ("/bin/false", "NIL")],
