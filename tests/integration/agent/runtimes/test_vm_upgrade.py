@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_agent.runtime.vm.qemu import find_version
 from prism_contract.limits import MIB
 from tests import needs
 from tests.compatibility import releases
@@ -22,6 +23,10 @@ from tests.rigs.registry import Registry
 pytestmark = needs.time_for_vms
 
 _ADDER = 'sum=0; echo up; while read n; do sum=$((sum + n)); echo "$sum kept"; done'
+#: The release does not work with the programs of Debian 13.
+_OLD_QEMU = needs.Need(
+    "QEMU 7", lambda: find_version().startswith("7."), "make vm on Debian 12", is_optional=True
+)
 _PROGRAM = f"{WITHOUT_TEST}\n{MAIN}"
 
 
@@ -32,6 +37,7 @@ async def agent(
     """An agent of the release. It has today's code when it starts again."""
     del registry  # before the agent starts, which reads its settings
     needs.vm.check()
+    _OLD_QEMU.check()
     root = releases.built(releases.RELEASED).root
     # With an option, it is a new interpreter, which has imported nothing of today's code.
     python = (sys.executable, "-u")
