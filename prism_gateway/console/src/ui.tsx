@@ -175,7 +175,8 @@ export function TextFilter({ label, value, onChange, example, isLong }: TextFilt
 
 interface DialogProps {
   title: string;
-  action: string;
+  /** Without an action, the dialog can only be closed. */
+  action?: string;
   isDangerous?: boolean;
   isWide?: boolean;
   children?: ComponentChildren;
@@ -242,9 +243,11 @@ export function Dialog(props: DialogProps) {
         {error && <Problem error={error} />}
         <footer>
           <button type="button" onClick={close}>Cancel</button>
-          <button type="submit" class={props.isDangerous ? "danger" : "primary"} disabled={isBusy}>
-            {isBusy ? "Please wait…" : props.action}
-          </button>
+          {props.action && (
+            <button type="submit" class={props.isDangerous ? "danger" : "primary"} disabled={isBusy}>
+              {isBusy ? "Please wait…" : props.action}
+            </button>
+          )}
         </footer>
       </form>
     </dialog>

@@ -70,7 +70,12 @@ function Run({ view }: { view: View }) {
   const error = list.error ?? statistics.error;
   const isEmpty = list.data && !list.data.totalSize;
   const warnings = [...new Set([list.data?.warning, summary?.warning])].filter(Boolean);
-  const reload = () => [list, statistics].forEach((each) => each.reload());
+  const [reloadCount, setReloadCount] = useState(0);
+  const reload = () => {
+    list.reload();
+    statistics.reload();
+    setReloadCount(reloadCount + 1); // searches the steps again
+  };
   return (
     <div class="run">
       <p class="crumbs"><a href={link("histories")}>Histories</a></p>
@@ -95,7 +100,7 @@ function Run({ view }: { view: View }) {
           <>
             {!summary && !error && <div class="placeholder"><Loading /></div>}
             {summary && <><Totals view={view} summary={summary} /><Trends view={view} summary={summary} /></>}
-            {list.data && <Tabs view={view} page={list.data} summary={summary} />}
+            {list.data && <Tabs view={view} page={list.data} summary={summary} reloadCount={reloadCount} />}
           </>
         )}
       </div>
@@ -103,7 +108,7 @@ function Run({ view }: { view: View }) {
   );
 }
 
-function Tabs({ view, page, summary }: { view: View; page: HistoryPage; summary?: Summary }) {
+function Tabs({ view, page, summary, reloadCount }: { view: View; page: HistoryPage; summary?: Summary; reloadCount: number }) {
   const tab = (name: string, title: string, size?: number) => (
     <a href={viewLink(view, { tab: name, page: view.page })} aria-current={view.tab === name ? "page" : undefined}>
       {title}{!!size && <small> {count(size)}</small>}
@@ -119,7 +124,7 @@ function Tabs({ view, page, summary }: { view: View; page: HistoryPage; summary?
       {view.tab === "tasks" && summary && <Tasks view={view} summary={summary} />}
       {view.tab === "paths" && summary && <Paths view={view} summary={summary} />}
       {!view.tab && (view.search
-        ? <Steps view={view} />
+        ? <Steps key={reloadCount} view={view} />
         : <Episodes view={view} page={page} score={summary ? summary.score ?? "" : "reward"} task={summary?.groupBy ?? "metadata.task"} />)}
     </>
   );

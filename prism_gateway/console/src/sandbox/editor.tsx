@@ -113,11 +113,11 @@ export function Editor({ link, path: rawPath, onClose }: { link: string; path: s
   };
   return (
     <Dialog
-      title={path} action={conflict ? "Save mine anyway" : "Save"} isDangerous={!!conflict} isWide onClose={onClose}
+      title={path} action={text === undefined ? undefined : conflict ? "Save mine anyway" : "Save"}
+      isDangerous={!!conflict} isWide onClose={onClose}
       mayClose={() => (isDone.current = !isChanged() || confirm("Close the file without saving your changes?"))}
       onSubmit={async () => {
-        if (text === undefined) return;
-        const [lineEnd = "\n"] = lineEndsOf(text);
+        const [lineEnd = "\n"] = lineEndsOf(text!);
         const field = element.current!;
         // The editor closes after the request, so what is typed until then would be lost.
         field.readOnly = true;

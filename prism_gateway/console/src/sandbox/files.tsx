@@ -163,7 +163,7 @@ function Directory({ sandbox }: { sandbox: Sandbox }) {
           </a>
         </Menu>
       </div>
-      {error && <Problem error={error} retry={error.status === 404 ? () => setDirectory("/") : reload} />}
+      {error && <Problem error={error} retry={reload} />}
       {!data && !error && <Loading />}
       {data?.length === 0 && (
         <Empty title="This directory is empty" line={`prismctl cp ./file ${target}`}>
