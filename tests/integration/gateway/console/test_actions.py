@@ -221,6 +221,34 @@ def test_restore_lists_snapshots_and_steps(page: Page, served: Gateway) -> None:
     served.call("DELETE", "sandboxes/steps?force=true")
 
 
+def test_changes_begin_at_the_last_restore(page: Page, served: Gateway, sandbox: Sandbox) -> None:
+    _run(served, sandbox, "touch before")
+    served.call("POST", "snapshots", {"sandbox": sandbox.id, "name": "base"})
+    served.call("POST", f"sandboxes/{sandbox.id}:restore", {"snapshot": "base"})
+    served.call("PUT", _file(sandbox, "after"), b"new")
+    page.goto(f"/#/sandboxes/{sandbox.id}/changes")
+    expect(page.locator(".changes button")).to_have_text(["/workspace/after"])
+    expect(page.locator(".compared option:checked")).to_have_text("its creation or last restore")
+
+
+def test_error_that_begins_with_a_path_is_not_capitalised(page: Page) -> None:
+    messages = {
+        "src/main.py is a directory": "src/main.py is a directory",
+        "notes.txt exists already": "notes.txt exists already",
+        "data: no such file": "data: no such file",
+        "the disk is full": "The disk is full",
+    }
+    error: dict[str, str] = {}
+    page.route("**/v1/volumes", lambda route: route.fulfill(status=400, json={"error": error}))
+    page.goto("/#/volumes")
+    click(page, "New volume")
+    page.get_by_label("Name", exact=True).fill("data")
+    for sent, shown in messages.items():
+        error["message"] = sent
+        click(page, "Create")
+        expect(page.get_by_role("dialog").get_by_role("alert")).to_have_text(shown)
+
+
 def test_drain_says_what_happens_to_each_sandbox(page: Page, sandbox: Sandbox) -> None:
     page.goto("/")
     _choose(page, "test-node", "Drain…")
