@@ -24,8 +24,8 @@ class Gateway:
         self.api = api
         self.start()
 
-    def start(self) -> None:
-        self.process = start_gateway(self.client, self.api)
+    def start(self, token: str = "") -> None:
+        self.process = start_gateway(self.client, self.api, token=token)
         wait_for("the gateway", self.client.is_ready)
 
     def kill(self) -> None:

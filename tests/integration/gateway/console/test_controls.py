@@ -29,7 +29,11 @@ _numbers = itertools.count()
 @pytest.fixture(scope="module")
 def token(served: Gateway) -> str:
     body = {"name": "me", "role": "ROLE_OPERATOR"}
-    return str(served.call("POST", "tokens", body).json["secret"])
+    secret: str = served.call("POST", "tokens", body).json["secret"]
+    # From now on, the gateway needs a token for the links to ports.
+    served.kill()
+    served.start(secret)
+    return secret
 
 
 @pytest.fixture

@@ -112,8 +112,9 @@ def _run(tour: Tour) -> None:
     tour.open(run)
     tour.choose("Score", "style", tour.shows("15.000Mean style", ".tiles"))
     tour.use("style", lambda: any("orderBy=scores.style" in it for it in tour.urls))
-    tour.open(run)
     _add_episode(tour, "c", 3, repeated_as=last.split("/")[1])
+    tour.open(run)
+    tour.wait("the episodes", _has_episodes(tour, "b", "a"))
     with_attempts = "Include earlier attempts, services and verifiers"
     tour.tick(with_attempts, _has_episodes(tour, "c", "b", "a"))
     tour.call("POST", f"{last}:annotate", {"scores": {"reward": 77}})
