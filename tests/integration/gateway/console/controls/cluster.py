@@ -4,6 +4,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from playwright.sync_api import Locator
+
 from tests.integration.gateway.console.controls.tour import Effect, Tour, both, no, tour_of
 from tests.rigs.image_builder import busybox_image
 
@@ -14,6 +16,10 @@ def _frame(tour: Tour) -> None:
 
     def is_signed_in(name: str | None) -> Effect:
         return lambda: page.request.get("/session").json().get("caller", {}).get("name") == name
+
+    def click_and_reload(button: Locator) -> None:
+        with page.expect_event("load"):
+            button.click()
 
     tour.call("POST", "secrets", {"name": "OWN", "value": "value"})
     tour.open("secrets", refused="/v1/secrets")
@@ -31,7 +37,7 @@ def _frame(tour: Tour) -> None:
     tour.use("Stay signed in as me", both(tour.shows("Sign out"), is_signed_in("me")))
     page.goto(f"/#token={guest}")
     tour.use("Sign in as guest", both(tour.shows("Sign out"), is_signed_in("guest")))
-    tour.use("Sign out", both(tour.shows("Or a token"), is_signed_in(None)))
+    tour.use("Sign out", both(tour.shows("Or a token"), is_signed_in(None)), act=click_and_reload)
     page.goto(f"/#token={guest}")
     tour.use("Do not use the link", both(tour.shows("Or a token"), is_signed_in(None)))
     page.get_by_label("Or a token").fill(tour.token)
