@@ -41,7 +41,7 @@ from tests.rigs.agent.steps import (
     pause,
     resume,
 )
-from tests.rigs.agent.vm import WITHOUT_TEST, find_qemu
+from tests.rigs.agent.vm import WITHOUT_TEST, add, find_qemu, pause_to_disk, wake
 from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.rigs.image_builder import busybox_image, debian_image
 from tests.rigs.registry import Registry
@@ -133,15 +133,6 @@ async def base(
     await agent.sh("base", "echo new >/tmp/f")
     await control_plane.delete("base", grace_s=0)
     return Base(saved.spec, adder)
-
-
-async def add(agent: AgentProcess, sandbox: str, exec_id: str, number: int, total: int) -> bytes:
-    """Give the adder a number, and return all its output up to the expected sum."""
-    attached = agent.attach(sandbox, exec_id)
-    await attached.send(stdin=b"%d\n" % number)
-    output = (await attached.read_until(b"\n%d kept\n" % total)).stdout
-    attached.cancel()
-    return output
 
 
 def blob_of(agent: AgentProcess, snapshot: snapshot_pb2.Snapshot) -> Blob:
@@ -407,17 +398,6 @@ async def test_a_snapshot_boots_without_its_memory_and_copies_get_their_own_priv
             saved.MergeFrom(member(network, name))
         await control_plane.create(name, spec=saved)
         assert (await agent.sh(name, show)).split() == expected
-
-
-async def pause_to_disk(control_plane: FakeControlPlane, sandbox: str) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_SAVED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_SAVED)
-
-
-async def wake(control_plane: FakeControlPlane, sandbox: str, spec: pb.SandboxSpec) -> None:
-    count = control_plane.assignments[sandbox].epoch + 1
-    control_plane.assign(sandbox, spec=spec, epoch=count, resumes=True)
-    await control_plane.wait_for(sandbox, READY)
 
 
 async def test_a_machine_in_its_own_disk_is_used_up_and_is_saved_again_by_its_changes(

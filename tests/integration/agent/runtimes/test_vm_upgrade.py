@@ -11,11 +11,10 @@ from prism_agent.runtime.vm.qemu import find_version
 from prism_contract.limits import MIB
 from tests import needs
 from tests.compatibility import releases
-from tests.integration.agent.runtimes.test_vm_memory import add, pause_to_disk, wake
 from tests.integration.agent.snapshot_calls import save
 from tests.rigs.agent.process import MAIN, AgentProcess, running
 from tests.rigs.agent.steps import kill_and_restart
-from tests.rigs.agent.vm import WITHOUT_TEST, find_qemu
+from tests.rigs.agent.vm import WITHOUT_TEST, add, find_qemu, pause_to_disk, wake
 from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.rigs.image_builder import busybox_image
 from tests.rigs.registry import Registry
