@@ -157,12 +157,12 @@ class StepOpener:
                 metadata={BASE_UNAVAILABLE: "true"},
             ) from None
         # Otherwise the writer could name the layers of another project.
-        if base is None or base.is_machine or base.blobs[: len(below.layers)] != below.layers:
+        if base is None or base.is_machine or base.stack[: len(below.layers)] != below.layers:
             raise damaged("it does not fit the snapshot from which its sandbox has started")
         for blob_id in below.layers:
             hold(blob_id)
         try:
-            await self._layers.loader.complete(base.blobs, base.owner, report)
+            await self._layers.loader.complete(base.stack, base.owner, report)
         except DataUnavailableError as error:  # only the leader knows whether a replica is left
             raise WrongStateError(
                 f"snapshot {plain_name(base.name)}: {error.message}",

@@ -152,7 +152,7 @@ class ViewReader:
             raise NotLeaderError("the snapshot is not on its node yet", retry_after_s=1.0) from None
         if (snapshot := views.snapshots.find(name)) is None:
             raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
-        state = self._pin(image, snapshot.blobs, snapshot.spec)
+        state = self._pin(image, snapshot.stack, snapshot.spec)
         await views.snapshots.fetch_missing_chunks(snapshot)
         return await self._files_of_machine(state, snapshot.owner) if snapshot.is_machine else state
 

@@ -29,7 +29,7 @@ from prism_agent.data.chunks.store import ID
 from prism_agent.data.disks.block_map import map_bytes, map_of
 from prism_agent.data.disks.disk import check_foreign, is_guest_disk, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
-from prism_agent.data.disks.saved_machine import OVERHEAD_BYTES_MAX
+from prism_agent.data.disks.saved_machine import OVERHEAD_BYTES_MAX, machine_of, pages_of
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.manifests import digest_of
@@ -62,6 +62,8 @@ _VOLUMES: Final = "(volumes)"
 _ANNOUNCE_TIMEOUT_S: Final = 10.0
 #: A move can take hours, so moves have threads of their own.
 _threads: Final = ThreadPoolExecutor(4, "move")
+#: The files that move with the disk of a sandbox, by their fields in `OfferedDisk`.
+_FILES_BESIDE_DISK: Final = {"map_blob": map_of, "pages_blob": pages_of, "machine_blob": machine_of}
 _Result = TypeVar("_Result")
 
 
@@ -193,10 +195,11 @@ class Moves:
                 if (image := self._cluster.load(record.image, owner)) is None:
                     raise WrongStateError(f"the image of sandbox {record.wanted.name} was removed")
                 images[key] = image
-                if map_of(disks[key]).exists():
-                    blob = await move.run(index_disk, map_of(disks[key]), move.stop)
-                    move.offered[blob.id] = blob
-                    offer.disks[key].map_blob = blob.id
+                for blob_field, path_of in _FILES_BESIDE_DISK.items():
+                    if path_of(disks[key]).exists():
+                        blob = await move.run(index_disk, path_of(disks[key]), move.stop)
+                        move.offered[blob.id] = blob
+                        setattr(offer.disks[key], blob_field, blob.id)
                 # A node with a full disk must still get rid of its sandboxes.
                 with contextlib.suppress(OSError):
                     if (log := await self._connections.gather(key)) is not None:
@@ -273,12 +276,13 @@ class Moves:
                 if blob_id := request.offer.disks[key].blob:
                     destination = staging / key, limit, owners.get(key)
                     await move.run(self._fetch_disk, blob_id, sources, move.stop, *destination)
-                if blob_id := request.offer.disks[key].map_blob:
-                    path = _staged_map(staging, key)
-                    map_limit = map_bytes(limit)
-                    await move.run(
-                        self._fetch_raw_file, blob_id, path, sources, move.stop, map_limit
-                    )
+                for blob_field in _FILES_BESIDE_DISK:
+                    if key in owners and (blob_id := getattr(request.offer.disks[key], blob_field)):
+                        path = _staged_file(staging, key, blob_field)
+                        bytes_max = max(map_bytes(limit), _saved_bytes_max(owners[key]))
+                        await move.run(
+                            self._fetch_raw_file, blob_id, path, sources, move.stop, bytes_max
+                        )
                 if blob_id := request.offer.disks[key].connections_blob:
                     log = _staged_log(staging, key)
                     log_limit = connection_log.FILE_BYTES_MAX
@@ -426,8 +430,9 @@ class Moves:
             move.received_ids.append(record.sandbox_id)
             if authority := offer.disks[record.sandbox_id].authority:
                 write_authority(paths[-1].parent, authority)
-            if (blocks := _staged_map(staging, record.sandbox_id)).exists():
-                blocks.rename(map_of(paths[-1]))
+            for blob_field, path_of in _FILES_BESIDE_DISK.items():
+                if (staged := _staged_file(staging, record.sandbox_id, blob_field)).exists():
+                    staged.rename(path_of(paths[-1]))
             if (log := _staged_log(staging, record.sandbox_id)).exists():
                 log.rename(paths[-1].with_name(connection_log.FILE))
         return {each for path in paths for each in path.parents[:2]}
@@ -438,9 +443,9 @@ def _staged_log(staging: Path, sandbox_id: str) -> Path:
     return staging / f"{sandbox_id}.{connection_log.FILE}"
 
 
-def _staged_map(staging: Path, sandbox_id: str) -> Path:
-    """Return the temporary path of a virtual machine's block map."""
-    return staging / f"{sandbox_id}.map"
+def _staged_file(staging: Path, sandbox_id: str, blob_field: str) -> Path:
+    """Return the temporary path of a file beside a disk. `find_saved` finds a machine there."""
+    return staging / f"{sandbox_id}.{blob_field.removesuffix('_blob')}"
 
 
 def _disk_bytes(record: Record) -> int:
@@ -448,7 +453,7 @@ def _disk_bytes(record: Record) -> int:
 
 
 def _saved_bytes_max(record: Record) -> int:
-    """Return the maximum size that a saved VM's memory adds to the disk file of a sandbox."""
+    """Return the maximum size that saved memory adds to the files of a sandbox."""
     memory_bytes = parse_spec(record.wanted.spec).limits.memory_bytes
     return memory_bytes + OVERHEAD_BYTES_MAX if record.wanted.resumes else 0
 

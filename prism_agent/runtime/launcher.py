@@ -74,6 +74,8 @@ class Launcher:
     def __init__(self, program: Path, first_id: int) -> None:
         self.first_id = first_id
         self._reaped = False
+        #: The exit code after `has_ended`, negative for a signal; None if it is unknown.
+        self.exit_code: int | None = None
         self._socket, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with child_end:
@@ -109,7 +111,10 @@ class Launcher:
         """Return whether the process has ended, and reap it if so."""
         if not self._reaped:
             try:
-                self._reaped = os.waitpid(self.pid, os.WNOHANG)[0] == self.pid
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                if pid == self.pid:
+                    self.exit_code = os.waitstatus_to_exitcode(status)
+                    self._reaped = True
             except ChildProcessError:
                 self._reaped = True
         return self._reaped

@@ -40,9 +40,13 @@ class RuntimeState:
     start_ticks = _Field(0)
     #: Name of its cgroup below the agent's cgroup; empty means that it has none.
     cgroup = _Field("")
-    #: Only for a virtual machine: its memory size, its other limits that are fixed while it runs
-    #: (`sizes.shape`), and whether it is paused (0 or 1).
+    #: The most memory that a sandbox with its own kernel can have now.
     memory_bytes = _Field(0)
+    #: Only for gVisor: the wall clock time of its freeze, or 0; and why it cannot be saved.
+    frozen_ms = _Field(0)
+    obstacle = _Field("")
+    #: Only for a virtual machine: its other limits that are fixed while it runs (`sizes.shape`),
+    #: and whether it is paused (0 or 1).
     shape = _Field("")
     is_frozen = _Field(0)
     #: 1: the disk was marked with the header of a guest's disk, and QEMU may have written to it

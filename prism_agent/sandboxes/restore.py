@@ -20,7 +20,7 @@ from prism_agent import limits
 from prism_agent.data.disks.block_map import map_of
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import remove_disk
-from prism_agent.data.disks.saved_machine import ticket_of
+from prism_agent.data.disks.saved_machine import machine_of, pages_of, ticket_of
 from prism_agent.data.disks.snapshot_disk import check_disk_limit, check_files_fit
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
@@ -212,7 +212,8 @@ def _forget_files(record: Record) -> None:
 def _remove_durably(disk: Path) -> None:
     """Remove a disk durably, so that it does not reappear after a crash of the machine."""
     with contextlib.suppress(FileNotFoundError):  # a sandbox that has never run has no directory
-        ticket_of(disk).unlink(missing_ok=True)
+        for path in (ticket_of(disk), machine_of(disk), pages_of(disk)):
+            path.unlink(missing_ok=True)
         remove_disk(disk)
         map_of(disk).unlink(missing_ok=True)
         directory = os.open(disk.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -222,6 +222,8 @@ class StartHandler:
         check_disk_limit(image, handle.spec)
         if not handle.record.wanted.is_recovering:  # the loss of a node must not cost the files
             check_files_fit(image, handle.spec)
+        if not handle.spec.without_memory:
+            image = image.with_memory()
         if not image.make_disk:
             return True
         # A later agent process must know the image that belongs to the disk.

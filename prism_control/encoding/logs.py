@@ -36,7 +36,9 @@ def set_stream(assignment: agent_pb2.Assignment, machine: Machine, row: SandboxR
 def _layers_of(machine: Machine, reference: str) -> list[str]:
     if (row := machine.catalogue.rows.get(reference)) is None:
         return []
-    return [each.blob for each in snapshot_pb2.Snapshot.FromString(row.details).layers]
+    snapshot = snapshot_pb2.Snapshot.FromString(row.details)
+    blobs = [each.blob for each in snapshot.layers]
+    return blobs[:-1] if snapshot.memory_format and not snapshot.is_machine else blobs
 
 
 def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:

@@ -1,4 +1,4 @@
-"""Clusters whose nodes run only virtual machines, and a program that shows lost memory."""
+"""Clusters whose nodes have only one runtime, which saves memory, and a program that shows lost memory."""
 
 import asyncio
 import base64
@@ -7,6 +7,8 @@ import json
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
+
+import pytest
 
 from prism_agent.runtime.vm.kernel import find_kernel
 from prism_client import AsyncSandbox
@@ -26,13 +28,26 @@ TEMPLATE = {
     "ready": "test -p /tmp/word",
 }
 WAIT_S = 300
+#: Runs a test for each runtime that saves memory.
+each_runtime = pytest.mark.parametrize(
+    "runtime",
+    [
+        pytest.param("gvisor", marks=[needs.gvisor.mark]),
+        pytest.param("vm", marks=[needs.time_for_vms.mark]),
+    ],
+)
 
 
-async def add_nodes(cluster: Cluster, *flags: str, names: Sequence[str], prelude: str = "") -> None:
-    """Start agents that run only virtual machines."""
-    needs.vm.check()
-    own = "--on-exit=delete", "--runtime=vm", f"--vm-kernel={find_kernel()}"
-    await cluster.add_agents(*own, *flags, names=names, prelude=f"{prelude}\n{WITHOUT_TEST}")
+async def add_nodes(
+    cluster: Cluster, *flags: str, names: Sequence[str], prelude: str = "", runtime: str = "vm"
+) -> None:
+    """Start agents that have only one runtime."""
+    own = ["--on-exit=delete", f"--runtime={runtime}"]
+    if runtime == "vm":
+        needs.vm.check()
+        own.append(f"--vm-kernel={find_kernel()}")
+        prelude = f"{prelude}\n{WITHOUT_TEST}"
+    await cluster.add_agents(*own, *flags, names=names, prelude=prelude)
 
 
 def import_image(cluster: Cluster, directory: Path, node: str) -> None:
@@ -47,11 +62,18 @@ def import_image(cluster: Cluster, directory: Path, node: str) -> None:
 
 @contextlib.asynccontextmanager
 async def run_machines(
-    directory: Path, *names: str, slots: int = 1, flags: tuple[str, ...] = (), prelude: str = ""
+    directory: Path,
+    *names: str,
+    slots: int = 1,
+    flags: tuple[str, ...] = (),
+    prelude: str = "",
+    runtime: str = "vm",
 ) -> AsyncIterator[Cluster]:
-    """Yield a cluster whose nodes run only virtual machines, and have IMAGE."""
+    """Yield a cluster whose nodes have only one runtime, and have IMAGE."""
     async with Cluster(directory, request_timeout_s=WAIT_S) as cluster:
-        await add_nodes(cluster, f"--slots={slots}", *flags, names=names, prelude=prelude)
+        await add_nodes(
+            cluster, f"--slots={slots}", *flags, names=names, prelude=prelude, runtime=runtime
+        )
         import_image(cluster, directory, names[0])
         yield cluster
 

@@ -1,7 +1,8 @@
 """Runs in a machine: starts real programs, and checks their data for each line of its input.
 
 Each program counts the checks in its memory, and has random data whose digest must stay the same.
-The connections to them stay open all the time.
+The connections to them stay open all the time, unless $RECONNECTS is set. Their Unix sockets are in
+$SOCKETS.
 """
 
 import http.client
@@ -61,6 +62,9 @@ def web(port: int):
     connection.auto_open = False  # a connection that has broken is an error
 
     def ask() -> str:
+        if os.environ.get("RECONNECTS"):
+            connection.close()
+            connection.connect()
         connection.request("GET", "/")
         return connection.getresponse().read().decode()
 
@@ -68,7 +72,7 @@ def web(port: int):
 
 
 def postgres():
-    sh("pg_ctlcluster $(pg_lsclusters -h | cut -d' ' -f1,2) start -- -t 900")
+    sh("pg_ctlcluster $(pg_lsclusters -h | cut -d' ' -f1,2) start -o '-k $SOCKETS' -- -t 900")
     # A small scale: `g` would insert 100,000 rows.
     sh("pgbench -q -i -I dtp 2>/dev/null")
     psql = subprocess.Popen(
@@ -139,6 +143,7 @@ def tmux():
 def main() -> None:
     os.chdir("/tmp")
     os.environ["SHELL"] = "/bin/bash"
+    os.environ["PGHOST"] = os.environ["TMUX_TMPDIR"] = os.environ["SOCKETS"]
     Path("counter.py").write_text(COUNTER)
     subprocess.Popen(["node", "-e", NODE])
     threads = ["--threads=2", "--timeout=0", "--keep-alive=999999"]

@@ -34,13 +34,28 @@ async def wait_for_check(checker: AsyncExec, number: int) -> None:
 
 
 @needs.time_for_vms
+@pytest.mark.parametrize(
+    ("runtime", "network"),
+    [
+        ("vm", "none"),
+        pytest.param("gvisor", "none", marks=[needs.current_gvisor.mark]),
+        pytest.param("gvisor", "egress", marks=[needs.current_gvisor.mark, needs.networks.mark]),
+    ],
+)
 @pytest.mark.timeout(2400 + 120 * _TRIPS)
-async def test_postgres_jupyter_node_gunicorn_and_tmux_keep_their_data(tmp_path: Path) -> None:
+async def test_postgres_jupyter_node_gunicorn_and_tmux_keep_their_data(
+    tmp_path: Path, runtime: str, network: str
+) -> None:
     """Of ten trips, one is a fork, one a drain, and the others are pauses to disk."""
     archive = shutil.make_archive(str(tmp_path / "all"), "tar", cached("programs-1", write_image))
-    async with run_machines(tmp_path, "one", "two", slots=2) as cluster:
+    async with run_machines(tmp_path, "one", "two", slots=2, runtime=runtime) as cluster:
         cluster.run(f"image import {archive} programs:1")
-        sandbox = await cluster.prism.create("programs:1", memory="1Gi", disk="1Gi")
+        env = {
+            "SOCKETS": "/dev/shm" if runtime == "gvisor" else "/run/postgresql",
+            "RECONNECTS": "" if network == "none" else "yes",
+        }
+        options = {"memory": "1Gi", "disk": "1Gi", "network": network, "env": env}
+        sandbox = await cluster.prism.create("programs:1", **options)
         await sandbox.exec("install -d -o postgres /run/postgresql", check=True)
         program = Path(__file__).with_name("saved_programs.py").read_text()
         checker = await sandbox.start_exec(["python3", "-c", program], stdin=True, user="postgres")

@@ -147,6 +147,15 @@ def data_ranges(file: int, begin: int = 0, limit: int = 1 << 63) -> Iterator[tup
         yield start, end
 
 
+def _copy_part(old: int, new: int, size_bytes: int, old_offset: int, new_offset: int) -> int:
+    try:
+        return os.copy_file_range(old, new, size_bytes, old_offset, new_offset)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        return os.pwrite(new, os.pread(old, min(size_bytes, MIB), old_offset), new_offset)
+
+
 def copy_range(
     old: int,
     old_offset: int,
@@ -161,6 +170,6 @@ def copy_range(
             on_part()
             size = min(end - start, _PART_BYTES)
             target_offset = new_offset + start - old_offset
-            if not (copied_bytes := os.copy_file_range(old, new, size, start, target_offset)):
+            if not (copied_bytes := _copy_part(old, new, size, start, target_offset)):
                 raise OSError(errno.EIO, "the file became shorter during the copy")
             start += copied_bytes

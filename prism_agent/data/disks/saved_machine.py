@@ -1,4 +1,4 @@
-"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0160).
+"""The format of a saved machine, in a file or in the blob of a snapshot (docs/adr/0160).
 
     | header | the guest's disk | memory | state of the devices | running execs |
 
@@ -8,8 +8,12 @@ nodes. All functions block.
 Memory has a fixed place and begins with a chunk, so two snapshots of a machine have the same chunks
 wherever the guest has changed nothing. The memory is in the disk's file so that a machine that is
 paused to disk moves like a stopped one.
+
+If the node mounts the disk of a sandbox, as with gVisor, its saved machine has an empty disk. On a
+node it is two files beside the real disk: `pages_of` has the memory, and `machine_of` the rest.
 """
 
+import contextlib
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -22,6 +26,7 @@ from prism_agent.data.disks.disk import GUEST_HEADER, GUEST_MAGIC
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.storage.journal import boot_id
 from prism_contract.limits import GIB, MIB
+from prism_daemon_base.files import sync_directory
 
 #: QEMU writes less than 2 MiB, most of it firmware.
 STATE_BYTES_MAX: Final = 32 * MIB
@@ -99,14 +104,26 @@ def write_header(file: int, saved: SavedMachine | None) -> None:
     os.pwrite(file, encode_header(saved), 0)
 
 
+def machine_of(disk: Path) -> Path:
+    """Return the path of the saved machine beside a disk that the node mounts."""
+    return disk.with_suffix(".machine")
+
+
+def pages_of(disk: Path) -> Path:
+    """Return the path of the memory that belongs to `machine_of`, or to a ticket of such a disk."""
+    return disk.with_suffix(".pages")
+
+
 def find_saved(disk: Path) -> SavedMachine | None:
     """Return the machine that a start with this disk would resume, or None if it would boot."""
-    try:
-        with disk.open("rb", buffering=0) as file:
+    for path in (machine_of(disk), disk):
+        with (
+            contextlib.suppress(FileNotFoundError, IsADirectoryError),
+            path.open("rb", buffering=0) as file,
+        ):
             saved = read_header(file.fileno())
-    except (FileNotFoundError, IsADirectoryError):
-        return None
-    return None if saved is None or saved.is_used else saved
+            return None if saved is None or saved.is_used else saved
+    return None
 
 
 def mark_used(file: int, saved: SavedMachine) -> None:
@@ -117,6 +134,10 @@ def mark_used(file: int, saved: SavedMachine) -> None:
 
 def forget_memory(disk: Path) -> None:
     """Remove the saved machine from a disk that is not in use. The guest's files stay."""
+    if machine_of(disk).exists():
+        machine_of(disk).unlink()
+        sync_directory(disk.parent)
+    pages_of(disk).unlink(missing_ok=True)
     if not disk.is_file():
         return
     with disk.open("r+b", buffering=0) as file:

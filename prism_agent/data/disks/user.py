@@ -32,7 +32,7 @@ class DiskUser(Protocol):
 
 
 class MachineCopy(Protocol):
-    """Receives a VM block by block, in the layout of `disks/saved_machine.py`. Methods block."""
+    """Receives a guest in the layout of `disks/saved_machine.py`. Methods block."""
 
     def add_disk(self, size_bytes: int, release: Callable[[], None]) -> None:
         """Add the sandbox's disk; call this first. The disk must not change until `release`."""
@@ -43,12 +43,12 @@ class MachineCopy(Protocol):
     def put(self, position: int, data: bytes) -> None:
         """Add or replace a block."""
 
-    def add_file(self, file: int, start: int, end: int) -> None:
-        """Add a part of an open file."""
+    def add_file(self, file: int, start: int, end: int, offset: int = 0) -> None:
+        """Add a part of an open file, which itself begins at `offset` in the machine."""
 
 
 class GuestMemory(Protocol):
-    """Saves a guest and its running processes in a disk file (`disks/saved_machine.py`).
+    """Saves a guest with its running processes (`disks/saved_machine.py`).
 
     The caller holds the sandbox's disk lock. The guest may be frozen. The methods block, and call
     `on_part` repeatedly: if it raises, the method ends. After an error the guest is unchanged.
@@ -66,7 +66,7 @@ class GuestMemory(Protocol):
         """Copy the disk and the memory consistently, and return the header. Raises OSError."""
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Append the memory to the guest's disk, sync the disk, and end the guest. Raises OSError.
+        """Save the memory with the guest's disk, sync both, and end the guest. Raises OSError.
 
         No program gets a signal. Call `Runtime.kill` afterwards, as whenever a guest has ended.
         """

@@ -122,6 +122,8 @@ class Image:
         make_disk: Creates the disk of a new sandbox, given its path, its size, and a callback that
             checks for cancellation. Blocking. None means an empty disk.
         make_guest_disk: For a snapshot of files: like `make_disk`, for a virtual machine.
+        make_disk_with_memory: For a snapshot of files with memory: like `make_disk`, and writes the
+            memory too.
         disk_bytes: The size that the disk of a sandbox must have at least.
         is_machine: Whether it is the snapshot of a virtual machine. Then `saved` is its one blob.
         is_data_set: Whether sandboxes can only mount it. It was not checked as a root file system.
@@ -141,10 +143,15 @@ class Image:
     is_data_set: bool = False
     saved_bytes: int = 0
     make_guest_disk: Callable[[Path, int, Callable[[], None]], None] | None = None
+    make_disk_with_memory: Callable[[Path, int, Callable[[], None]], None] | None = None
+
+    def with_memory(self) -> "Image":
+        """Return a snapshot as a copy gets it that continues its programs."""
+        return replace(self, make_disk=self.make_disk_with_memory or self.make_disk)
 
     def for_machine(self) -> "Image":
         """Return a snapshot of files as a virtual machine gets it: with all files on its disk."""
-        return replace(self, saved=(), make_disk=self.make_guest_disk)
+        return replace(self, saved=(), make_disk=self.make_guest_disk, make_disk_with_memory=None)
 
 
 @dataclass(frozen=True, slots=True)

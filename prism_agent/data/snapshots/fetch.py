@@ -87,7 +87,7 @@ class SnapshotFetcher:
         # Ask first for the snapshots of sandboxes: the others may have been removed.
         used = {*self._store.users().values()}
         failed = list[Source]()
-        in_use = {it.name for it in having if it.blobs in used}
+        in_use = {it.name for it in having if it.stack in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
         for name in names[:_ASKED_SNAPSHOTS_MAX]:

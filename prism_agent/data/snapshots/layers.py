@@ -1,5 +1,6 @@
 """Saves the disks of sandboxes as layers, and gives layers to sandboxes (docs/adr/0181)."""
 
+import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from prism_agent.data.snapshots.filling import NewDisk, new_disk, new_guest_disk
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, save_machine
+from prism_agent.data.snapshots.memory import MemoryFiles, save_memory
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
 from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
@@ -70,6 +72,7 @@ class SnapshotLayers:
         self.levels = Levels(self.chunks)
         self.files = LayerFiles(content)
         self.disks = Disks(templates)
+        self._memory_files = MemoryFiles(self.loader.fetcher)
         self.marker_directory = marker_directory
         self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
         self._save_threads = SharedSlots(_SAVES_MAX)
@@ -167,6 +170,21 @@ class SnapshotLayers:
                 Progress(check),
             )
 
+    def make_disk_with_memory(
+        self,
+        make_disk: Callable[[Path, int, Callable[[], None]], None] | None,
+        blob_id: str,
+        path: Path,
+        size_bytes: int,
+        on_part: Callable[[], None],
+    ) -> None:
+        """Write the memory of a snapshot for a new disk, then call its `make_disk`. Blocking."""
+        self._memory_files.write(blob_id, path, on_part)
+        if make_disk is None:
+            self.disks.create(path, size_bytes)
+        else:
+            make_disk(path, size_bytes, on_part)
+
     # ── save ──
 
     def runner_near(self, source: SourceDisk, owner: str) -> JobRunner:
@@ -231,6 +249,29 @@ class SnapshotLayers:
                 self._savers[source.key] = saver
         self.chunks.complete.update(blob_id for blob_id, _ in saved.layers)
         return saved
+
+    async def save_with_memory(
+        self,
+        source: SourceDisk,
+        owner: str,
+        hold: Callable[[str], None],
+        check: Callable[[int], None],
+    ) -> tuple[Saved, SavedBlob]:
+        """Like `save`, and store the memory of the same moment."""
+        loop = asyncio.get_running_loop()
+        saved: list[Saved] = []
+
+        def save_files() -> None:
+            saving = self.save(source, owner, hold, check)
+            saved.append(asyncio.run_coroutine_threadsafe(saving, loop).result())
+
+        def check_both(size_bytes: int) -> None:
+            self._check_space(source, check, saved[0].added_bytes + size_bytes)
+
+        save = partial(save_memory, self.chunks, source, save_files, hold, check_both)
+        blob = await run_copy(save, source.stop, waits_for_guest=source.guest is not None)
+        self.chunks.complete.update(blob_id for blob_id, _ in blob.saved.layers)
+        return saved[0], blob
 
     async def run_save(
         self, owner: str, work: Callable[[], _Result], source: SourceDisk

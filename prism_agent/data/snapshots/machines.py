@@ -2,7 +2,8 @@
 
 The device of the blob has the format of `disks/saved_machine.py`. Each block that is not all zeros
 is a chunk. The header block and the blocks after the memory are stored in the blob's metadata
-section, like layer metadata, so a node fetches them before the start. All functions block.
+section, like layer metadata, so a node fetches them before the start. `memory.py` stores
+the memory of other sandboxes in the same way. All functions block.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ import os
 import tempfile
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,7 +23,7 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks import saved_machine
 from prism_agent.data.disks.block_map import BLOCK_BYTES, changed_blocks, map_of, prepare_map
 from prism_agent.data.disks.disk import GUEST_HEADER, wait_until_released
-from prism_agent.data.disks.disk_copy import check_reserve, share_blocks
+from prism_agent.data.disks.disk_copy import check_reserve, check_space, share_blocks
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.disks.saved_machine import SavedMachine, blocks_with_data
 from prism_agent.data.snapshots.saving import Saved
@@ -68,7 +70,7 @@ def save_machine(
     """
     with contextlib.ExitStack() as stack:
         stack.callback(chunks.remove, directory := chunks.new_directory())
-        draft = _Draft(chunks, directory, source, earlier, check)
+        draft = Draft(chunks, directory, source, earlier, check)
         guest = source.guest
         if with_memory and guest and guest.memory and not guest.memory.obstacle:
             return draft.finish(guest.memory.save_copy(draft, draft.check_stop), hold)
@@ -87,7 +89,7 @@ def save_machine(
         return draft.finish(machine, hold)
 
 
-class _Draft:
+class Draft:
     """The `MachineCopy` that becomes a blob."""
 
     def __init__(
@@ -115,18 +117,21 @@ class _Draft:
         self._disk_bytes = self._new_bytes = 0
 
     def check_stop(self) -> None:
+        """Raise a SandboxGoneError if the copy must end."""
         if self._source.stop.is_set():
             raise SandboxGoneError("the sandbox was stopped during the snapshot")
 
     def keep(self, start: int, end: int) -> None:
+        """See `MachineCopy`."""
         if (base := self._base) is None:
-            raise _damaged()
+            raise damaged()
         for offset, number, at, size in _parts(base, start, end):
             if at or size != BLOCK_BYTES or (start + offset) % BLOCK_BYTES:
-                raise _damaged()
+                raise damaged()
             self._blocks[start + offset] = base.index.name(number)
 
     def put(self, position: int, data: bytes) -> None:
+        """See `MachineCopy`."""
         self.check_stop()
         if (data := data.ljust(BLOCK_BYTES, b"\0")) == _ZEROS:
             self._blocks.pop(position, None)
@@ -138,14 +143,16 @@ class _Draft:
             self._chunks.put(self._directory, name, data)
             self._blob_by_chunk[name] = ""
 
-    def add_file(self, file: int, start: int, end: int) -> None:
-        self._read(file, blocks_with_data(file, start, end), end)
+    def add_file(self, file: int, start: int, end: int, offset: int = 0) -> None:
+        """See `MachineCopy`."""
+        self._read(file, blocks_with_data(file, start, end), end, offset)
 
-    def _read(self, file: int, positions: Iterable[int], end: int) -> None:
+    def _read(self, file: int, positions: Iterable[int], end: int, offset: int = 0) -> None:
         for at in positions:
-            self.put(at, os.pread(file, min(BLOCK_BYTES, end - at), at))
+            self.put(offset + at, os.pread(file, min(BLOCK_BYTES, end - at), at))
 
     def add_disk(self, size_bytes: int, release: Callable[[], None]) -> None:
+        """See `MachineCopy`."""
         path = self._source.path
         changed = dict[int, bool]()
         self._disk_bytes = size_bytes = max(size_bytes, len(GUEST_HEADER))
@@ -179,6 +186,7 @@ class _Draft:
             } | changed_chunks
 
     def finish(self, machine: SavedMachine | None, hold: Callable[[str], None]) -> SavedBlob:
+        """Store the blob, and pin it with `hold`."""
         # Do not copy the header from the file: QEMU can modify it.
         self.put(0, saved_machine.encode_header(machine) + self._first_block_data)
         end = _round_up_to_block(machine.end if machine else self._disk_bytes)
@@ -237,30 +245,67 @@ def make_disk(
     metadata = range(blob.index.content_chunks, blob.index.count)
     fetcher.fetch(blob, [it for it in metadata if blob.read(it) is None])  # damaged on this disk
     (disk_bytes, machine) = _read_header(blob)
-    ticket = saved_machine.ticket_of(path)
     memory_bytes = machine.memory_bytes if machine else 0
     if not len(GUEST_HEADER) <= disk_bytes <= size_bytes or memory_bytes > DISK_BYTES_MAX:
-        raise _damaged()
+        raise damaged()
     with _new_file(path) as file:
         os.pwrite(file, GUEST_HEADER + _first_block(blob)[len(GUEST_HEADER) :], 0)
         os.ftruncate(file, disk_bytes)
     with _new_file(map_of(path)) as file:
         prepare_map(file, disk_bytes)
-    ticket.unlink(missing_ok=True)
-    if machine is None:
+    saved_machine.ticket_of(path).unlink(missing_ok=True)
+    if machine is not None:
+        _write_ticket(blob, machine, path, on_part)
+
+
+def make_ticket(
+    fetcher: Fetcher, blob_id: str, disk: Path, on_part: Callable[[], None], *, with_pages: bool
+) -> None:
+    """Create the ticket for a blob with an empty disk, and its `pages_of`. Like `make_disk`."""
+    blob = fetcher.open_for_mount(blob_id)
+    machine = _read_header(blob)[1]
+    if machine is None or machine.end > DISK_BYTES_MAX:
+        raise damaged()
+    _write_ticket(blob, machine, disk, on_part)
+    if not with_pages:
         return
-    with _new_file(ticket) as file:
+    check_space(disk.parent, machine.memory_bytes)
+    for start in range(0, blob.index.content_chunks, _CHUNKS_PER_REQUEST):
+        numbers = range(start, min(start + _CHUNKS_PER_REQUEST, blob.index.content_chunks))
+        if start * BLOCK_BYTES > _YIELD_AFTER_BYTES or not all(map(blob.has, numbers)):
+            on_part()
+            fetcher.fetch(blob, numbers)
+    with _new_file(saved_machine.pages_of(disk)) as file:
+        os.ftruncate(file, machine.memory_bytes)
+        part = machine.memory_offset, machine.state_offset
+        _copy_out(blob, part, file, 0, partial(_yield, disk, on_part))
+
+
+def _write_ticket(
+    blob: Blob, machine: SavedMachine, disk: Path, on_part: Callable[[], None]
+) -> None:
+    with _new_file(saved_machine.ticket_of(disk)) as file:
         memory = _parts(blob, machine.memory_offset, machine.state_offset)
         saved_machine.write_ticket(file, machine, (at for at, *_ in memory))
-        for done, (at, number, start, size) in enumerate(
-            _parts(blob, machine.state_offset, machine.end)
-        ):
-            if done * BLOCK_BYTES > _YIELD_AFTER_BYTES:
-                on_part()
-                check_reserve(path.parent)
-            data = _chunk(blob, number)[start : start + size]
-            if os.pwrite(file, data, machine.state_offset + at) != size:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        part = machine.state_offset, machine.end
+        _copy_out(blob, part, file, machine.state_offset, partial(_yield, disk, on_part))
+
+
+def _yield(disk: Path, on_part: Callable[[], None]) -> None:
+    on_part()
+    check_reserve(disk.parent)
+
+
+def _copy_out(
+    blob: Blob, part: tuple[int, int], file: int, offset: int, on_part: Callable[[], None]
+) -> None:
+    """Write a range of a blob to a file. `on_part` is called repeatedly if the range is large."""
+    for done, (at, number, start, size) in enumerate(_parts(blob, *part)):
+        if done * BLOCK_BYTES > _YIELD_AFTER_BYTES:
+            on_part()
+        data = memoryview(_chunk(blob, number))[start : start + size]
+        if os.pwrite(file, data, offset + at) != size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def _read_header(blob: Blob) -> tuple[int, SavedMachine | None]:
@@ -276,7 +321,7 @@ def _first_block(blob: Blob) -> bytes:
     for at, number, start, size in _parts(blob, 0, BLOCK_BYTES):
         if (at, start, size) == (0, 0, BLOCK_BYTES):
             return _chunk(blob, number)
-    raise _damaged()
+    raise damaged()
 
 
 def _parts(blob: Blob, start: int, end: int) -> Iterator[tuple[int, int, int, int]]:
@@ -284,15 +329,15 @@ def _parts(blob: Blob, start: int, end: int) -> Iterator[tuple[int, int, int, in
     try:
         for count, part in enumerate(blob.index.on_device(start, end - start)):
             if count >= blob.index.count:  # its extents repeat chunks
-                raise _damaged()
+                raise damaged()
             yield part
     except IndexError:
-        raise _damaged() from None
+        raise damaged() from None
 
 
 def _chunk(blob: Blob, number: int) -> bytes:
     if (data := blob.read(number)) is None:
-        raise _damaged()
+        raise damaged()
     return data
 
 
@@ -308,5 +353,6 @@ def _round_up_to_block(size_bytes: int) -> int:
     return -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
 
 
-def _damaged() -> OSError:
+def damaged() -> OSError:
+    """Return the error for a blob that is no saved machine."""
     return OSError(errno.EIO, "the snapshot of the machine is damaged")

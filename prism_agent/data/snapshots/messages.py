@@ -74,7 +74,8 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
     blobs = [each.blob for each in proto.layers]
     is_valid = all(map(ID.fullmatch, blobs)) and len(set(blobs)) == len(blobs)
     is_valid &= not proto.is_machine or len(blobs) == 1
-    if not is_valid or len(blobs) > SNAPSHOT_LAYERS_MAX:
+    memory_blobs = 1 if proto.memory_format else 0
+    if not is_valid or not 0 <= len(blobs) - memory_blobs <= SNAPSHOT_LAYERS_MAX:
         raise InvalidArgumentError(
             "snapshot.layers: a blob id is invalid, or there are too many layers",
             field="snapshot.layers",

@@ -113,6 +113,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tuple(blob_id for blob_id, _ in self.layers)
 
     @property
+    def stack(self) -> tuple[str, ...]:
+        """The `blobs` below the disk of a copy: all but the blob of `memory.py`."""
+        return self.blobs[:-1] if self.memory_format and not self.is_machine else self.blobs
+
+    @property
     def owner(self) -> str:
         """The owner in its name."""
         return self.name.rpartition("/")[0]
@@ -209,6 +214,6 @@ def explain(name: str, error: OSError) -> SnapshotError:
     text = f"snapshot {plain_name(name)}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return SnapshotDiskFullError(text)
-    # It is too large, or a command of a virtual machine does not read its input.
-    is_by_sandbox = error.errno in (errno.E2BIG, errno.EFBIG, errno.EINPROGRESS)
+    # It is too large, a command does not read its input, or a program cannot be saved.
+    is_by_sandbox = error.errno in (errno.E2BIG, errno.EFBIG, errno.EINPROGRESS, errno.ETXTBSY)
     return SnapshotError(text, metadata=BY_SANDBOX if is_by_sandbox else None)

@@ -86,7 +86,7 @@ class ImagesAndSnapshots:
                 "the image here with `prismctl image rm --node`, and tell an operator"
             )
         layers = self._snapshots.layers
-        blobs = snapshot.blobs
+        blobs = snapshot.stack
         image = replace(image, reference=reference, disk_bytes=snapshot.disk_bytes)
         if snapshot.is_machine:
             make_disk = partial(machines.make_disk, layers.loader.fetcher, blobs[0])
@@ -97,7 +97,10 @@ class ImagesAndSnapshots:
             image = replace(image, saved=layers.stack(blobs), saved_bytes=snapshot.file_bytes)
         is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
         if snapshot.needs_disk or is_sparse or layers.files.unpack_reason:
-            return replace(image, make_disk=make_disk)
+            image = replace(image, make_disk=make_disk)
+        if snapshot.memory_format:
+            make_both = partial(layers.make_disk_with_memory, image.make_disk, snapshot.blobs[-1])
+            image = replace(image, make_disk_with_memory=make_both)
         return image
 
     def load(self, digest: str, owner: str) -> Image | None:

@@ -14,9 +14,9 @@ from prism_agent.data.content.database import Record
 from prism_agent.data.content.kind import Charge, Kind
 from prism_agent.data.content.leases import Lease
 from prism_agent.data.content.progress import OnProgress
-from prism_agent.data.disks.user import GuestMemory
+from prism_agent.data.disks.saved_machine import SavedMachine
 from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.snapshots.machines import SavedBlob
+from prism_agent.data.snapshots.memory import has_memory
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
@@ -163,16 +163,20 @@ class SnapshotStore(Kind):
                 blob = await self.layers.save_machine(
                     source, earlier, lease.hold, check, with_memory=with_memory
                 )
-                memory = source.guest.memory if source.guest and with_memory else None
                 saved = blob.saved
-                snapshot = _with_machine_fields(snapshot, blob, memory)
+                disk_bytes = blob.disk_bytes
+                machine = blob.machine
             else:
-                saved = await self.layers.save(source, snapshot.owner, lease.hold, check)
-                size_bytes = source.path.stat().st_size if source.path.is_file() else 0
-                snapshot = msgspec.structs.replace(snapshot, disk_bytes=size_bytes)
-                self._charge_for_base(lease, saved, source)
+                saved, machine = await self._save_files(lease, source, check, with_memory)
+                disk_bytes = source.path.stat().st_size if source.path.is_file() else 0
+            memory = source.guest.memory if source.guest and with_memory else None
             snapshot = msgspec.structs.replace(
                 snapshot,
+                is_machine=source.is_of_guest,
+                disk_bytes=disk_bytes,
+                memory_format=machine.machine if machine else "",
+                memory_bytes=machine.end - machine.disk_bytes if machine else 0,
+                why_no_memory=(memory.obstacle or "") if memory else "",
                 data_bytes=saved.data_bytes,
                 layers=saved.layers,
                 needs_disk=saved.needs_disk,
@@ -183,6 +187,23 @@ class SnapshotStore(Kind):
             )
             await self.put(snapshot, waits_for_disk=snapshot.kind != SNAPSHOT_KIND_FORK)
         return snapshot
+
+    async def _save_files(
+        self, lease: Lease, source: SourceDisk, check: Callable[[int], None], with_memory: bool
+    ) -> tuple[Saved, SavedMachine | None]:
+        """Save the layers of a disk that the node mounts, and then the blob with its memory."""
+        if not (with_memory and has_memory(source)):
+            saved = await self.layers.save(source, lease.owner, lease.hold, check)
+            self._charge_for_base(lease, saved, source)
+            return saved, None
+        saved, blob = await self.layers.save_with_memory(source, lease.owner, lease.hold, check)
+        self._charge_for_base(lease, saved, source)
+        both = saved._replace(
+            layers=(*saved.layers, *blob.saved.layers),
+            data_bytes=saved.data_bytes + blob.saved.data_bytes,
+            added_bytes=saved.added_bytes + blob.saved.added_bytes,
+        )
+        return both, blob.machine
 
     def _charge_for_base(self, lease: Lease, saved: Saved, source: SourceDisk) -> None:
         """Check the share for data that a diff, a commit or a refused save has stored earlier."""
@@ -267,8 +288,8 @@ class SnapshotStore(Kind):
         self._records.delete(_KIND, snapshot.name)
         self.table.remove(snapshot.name)
         is_fork = snapshot.kind == SNAPSHOT_KIND_FORK  # the next fork will want its layers
-        if not is_fork and snapshot.blobs not in self.table.stacks:
-            self.layers.give_up(snapshot.blobs)
+        if not is_fork and snapshot.stack not in self.table.stacks:
+            self.layers.give_up(snapshot.stack)
         try:
             await self.content.collector.collect(snapshot.blobs)
         finally:
@@ -311,22 +332,8 @@ class SnapshotStore(Kind):
         incomplete = [each for each in self.table.partial.values() if each.layers]
         used = {*self.users().values()} if incomplete else ()
         fetch = partial(self.fetch_missing_chunks, can_wait=True)
-        return {it.reference: partial(fetch, it) for it in incomplete if it.blobs in used}
+        return {it.reference: partial(fetch, it) for it in incomplete if it.stack in used}
 
     def complete_blobs(self) -> Collection[str]:
         """Return the layers of the snapshots that are not partial."""
         return self.table.complete_layers
-
-
-def _with_machine_fields(
-    snapshot: Snapshot, blob: SavedBlob, memory: GuestMemory | None
-) -> Snapshot:
-    """Return the record with the fields that are specific to a virtual machine."""
-    return msgspec.structs.replace(
-        snapshot,
-        is_machine=True,
-        disk_bytes=blob.disk_bytes,
-        memory_format=blob.machine.machine if blob.machine else "",
-        memory_bytes=blob.machine.end - blob.disk_bytes if blob.machine else 0,
-        why_no_memory=(memory.obstacle or "") if memory else "",
-    )

@@ -21,7 +21,7 @@ class SnapshotTable:
         #: The snapshots that have a layer, by its id and their names.
         self.by_layer: dict[str, dict[str, Snapshot]] = {}
         # Each counter has the number of snapshots with a key, and no zeros.
-        #: By `Snapshot.blobs`.
+        #: By `Snapshot.stack`.
         self.stacks = Counter[tuple[str, ...]]()
         #: By the id of a layer, without partial snapshots.
         self.complete_layers = Counter[str]()
@@ -70,7 +70,7 @@ class SnapshotTable:
 
     def _count(self, snapshot: Snapshot, change: int) -> None:
         blobs = snapshot.blobs
-        _add(self.stacks, [blobs], change)
+        _add(self.stacks, [snapshot.stack], change)
         _add(self.complete_layers, () if snapshot.is_partial else blobs, change)
         _add(self.owned_layers, ((snapshot.owner, each) for each in blobs), change)
         _add(self.owned_images, [(snapshot.owner, snapshot.image_digest)], change)

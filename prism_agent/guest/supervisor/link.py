@@ -1,6 +1,7 @@
 """The connection to a sandbox's supervisor. It can break and be restored while the sandbox runs."""
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Callable
 
@@ -119,6 +120,13 @@ class SupervisorLink:
             return self.client is None or await self.client.answers(limits.SUPERVISOR_TIMEOUT_S)
         except SandboxGoneError:
             return True
+
+    async def wait_for_reconnect(self) -> None:
+        """Wait a bounded time if the connection has broken."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+                while self.client is None and self.disconnected.is_set():  # noqa: ASYNC110
+                    await asyncio.sleep(limits.RECONNECT_S)
 
     def next_forward_number(self) -> int:
         """Return a number for `start_forward`. Each number is returned once."""

@@ -5,9 +5,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from prism.sandbox.v1 import sandbox_pb2
+
 from prism_agent.linux.project_processes import OOM_SCORE
+from prism_agent.runtime import hardening
+from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.id_ranges import ids_of_sandbox
-from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
+from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE, mount_order
+from prism_agent.runtime.limits import shared_memory_bytes
+from prism_agent.runtime.runtime_state import RuntimeState
+from prism_agent.storage.record import Record
 from prism_contract.hardening import DEFAULT_CAPABILITIES
 
 #: Where the launcher mounts the root file system and the files that runsc needs
@@ -50,6 +57,32 @@ class BundleSettings:
     has_read_only_root: bool = False
     restrictions: str | None = None
     locked_memory_max: int | None = None
+
+
+def settings_for(
+    record: Record, disks: SandboxDisks, limits: sandbox_pb2.Limits, arguments: tuple[str, ...]
+) -> BundleSettings:
+    """Return the settings of a sandbox that is starting."""
+    # Omit read-only files: such a file may not exist, and is not a mount during the first start.
+    mounted = [it.path for it in disks.mounts if not it.file]
+    mounted += (it.path for it in disks.volumes)
+    own = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+    mounted += (it.path for it in own.tmpfs)
+    read_only = [*disks.mounted, *(it.path for it in disks.volumes if it.read_only)]
+    read_only += (it.path for it in own.tmpfs if it.read_only)
+    return BundleSettings(
+        hostname=hardening.hostname(own, record.wanted),
+        first_id=RuntimeState(record).uid,
+        shared_memory_bytes=shared_memory_bytes(limits),
+        arguments=arguments,
+        mounted=tuple(sorted(mounted, key=mount_order)),
+        read_only=tuple(read_only),
+        images=tuple(disks.mounted),
+        no_exec=tuple(it.path for it in own.tmpfs if not it.executable),
+        has_read_only_root=hardening.has_read_only_root(own, record.wanted),
+        restrictions=hardening.restrictions(own),
+        locked_memory_max=hardening.locked_memory_max(own),
+    )
 
 
 def write_bundle(directory: Path, settings: BundleSettings) -> None:

@@ -3,9 +3,10 @@
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.runtime.framed_forward import FramedForward
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory
 from prism_daemon_base.sockets import accept_connection
@@ -16,24 +17,20 @@ class SupervisedForward(FramedForward):
 
     Args:
         shared: Directory that the agent shares with the supervisor.
-        number: Number in the socket's file name, unique among the connections of this sandbox.
-        request_forward: Tells the supervisor to connect a socket, given by its number, to a port.
+        link: The connection to the supervisor.
     """
 
-    def __init__(
-        self,
-        shared: SharedDirectory,
-        number: int,
-        request_forward: Callable[[int, int], None],
-    ) -> None:
+    def __init__(self, shared: SharedDirectory, link: SupervisorLink) -> None:
         super().__init__()
         self._shared = shared
-        self._number = number
-        self._request_forward = request_forward
+        self._link = link
+        #: The number in the socket's file name, unique among the connections of this sandbox.
+        self._number = link.next_forward_number()
 
     async def _reach_supervisor(self, port: int) -> socket.socket:
+        await self._link.wait_for_reconnect()  # a snapshot with memory ends the connection
         with self._listener() as listener:
-            self._request_forward(self._number, port)
+            self._link.start_forward(self._number, port)
             connection, _ = await accept_connection(listener)
         return connection
 

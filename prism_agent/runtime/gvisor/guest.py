@@ -1,10 +1,12 @@
 """The guest of the runtime `gvisor`. The node sees its kernel and its files, not its programs."""
 
+import time
+
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.process import Process
 from prism_agent.runtime.gvisor.forward import SupervisedForward
-from prism_agent.runtime.gvisor.shared_files import SharedChannel, SharedDirectory
+from prism_agent.runtime.gvisor.saving import GvisorMemory
 from prism_agent.runtime.process_guest import ProcessGuest, SandboxLocation
 
 
@@ -13,7 +15,7 @@ class GvisorGuest(ProcessGuest):
 
     Args:
         location: The user id, disk and cgroup of the sandbox.
-        shared: The directory that its supervisor shares with the agent.
+        memory: Saves it, and has the channel to its supervisor.
         kernel: The process of its kernel.
         file_server: gVisor's file server.
         has_network: Whether it has a network, and thus uses the network stack of the node.
@@ -22,15 +24,31 @@ class GvisorGuest(ProcessGuest):
     def __init__(
         self,
         location: SandboxLocation,
-        shared: SharedDirectory,
+        memory: GvisorMemory,
         kernel: Process,
         file_server: Process,
         *,
         has_network: bool,
     ) -> None:
-        super().__init__(location, SharedChannel(shared), kernel, file_server)
-        self._shared = shared
+        super().__init__(location, memory.channel, kernel, file_server)
+        self._memory = memory
         self._has_network = has_network
+
+    @property
+    def memory(self) -> GvisorMemory:
+        """Saves the sandbox with its programs."""
+        return self._memory
+
+    async def freeze(self) -> None:
+        """Freeze its cgroup, and note the time for a save."""
+        await super().freeze()
+        runtime_state = self._memory.runtime_state
+        runtime_state.frozen_ms = runtime_state.frozen_ms or int(time.time() * 1000)
+
+    async def thaw(self) -> None:
+        """Thaw its cgroup."""
+        await super().thaw()
+        self._memory.runtime_state.frozen_ms = 0
 
     def has_ended(self) -> bool:
         """Return whether its kernel has ended."""
@@ -40,4 +58,4 @@ class GvisorGuest(ProcessGuest):
         """Return a forward. Without a network, only the supervisor can reach gVisor's loopback."""
         if self._has_network:
             return super().connect(link)
-        return SupervisedForward(self._shared, link.next_forward_number(), link.start_forward)
+        return SupervisedForward(self._memory.channel.shared, link)

@@ -7,7 +7,7 @@ own range of user ids, and has an empty root directory and a seccomp filter.
 The root file system is the same as with the other runtimes: the launcher mounts it on the host
 (`guest/supervisor/src/launcher/create.h`), and gVisor's file server passes it on.
 
-The agent uses only the command `runsc run`. It connects directly to the supervisor in the sandbox,
+The agent uses runsc only to start and to save a sandbox. It connects directly to the supervisor,
 and kills and freezes the sandbox with its cgroup. runsc keeps its state in the sandbox's directory.
 """
 
@@ -16,13 +16,16 @@ import contextlib
 import copy
 import errno
 import json
+import logging
 import os
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+import msgspec
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.errors import StartError
@@ -34,20 +37,23 @@ from prism_agent.linux.mounts import ensure_tmpfs, resize_tmpfs, unmount
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
 from prism_agent.paths import SUPERVISOR
-from prism_agent.runtime import hardening
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.cgroup_runtime import START_LOG, CgroupRuntime
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.runtime.gvisor import bundle as gvisor_bundle
-from prism_agent.runtime.gvisor import release
+from prism_agent.runtime.gvisor import image, release
+from prism_agent.runtime.gvisor.commands import CONTAINER
 from prism_agent.runtime.gvisor.guest import GvisorGuest
-from prism_agent.runtime.gvisor.shared_files import SharedDirectory
+from prism_agent.runtime.gvisor.resuming import Resume, describe_sandbox, find_obstacle
+from prism_agent.runtime.gvisor.saving import GvisorMemory, remove_leftovers
+from prism_agent.runtime.gvisor.shared_files import SharedChannel, SharedDirectory
 from prism_agent.runtime.id_ranges import IdRanges
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
-from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE, mount_order
-from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
+from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
+from prism_agent.runtime.limits import limits_with_defaults, resize_files
 from prism_agent.runtime.process_guest import used_disk_bytes
 from prism_agent.runtime.runtime_state import RuntimeState
+from prism_agent.runtime.saved_guests import describe_processor
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
@@ -57,6 +63,8 @@ from prism_contract.numerals import parse_integer
 from prism_contract.threads import run_in_thread
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.seccomp import Rule
+
+logger = logging.getLogger(__name__)
 
 #: Limit of open files for runsc, which opens files on the host for the sandbox. Each exec has the
 #: sandbox's own limit.
@@ -76,8 +84,11 @@ _TOO_LITTLE_MEMORY: Final = (
     f"limits.memory_bytes: gvisor needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
     "sandbox's own kernel uses part of it"
 )
-#: Flags for a current release. The platform is how gVisor intercepts system calls.
-_CURRENT_FLAGS: Final = ("--platform=systrap", "--allow-suid")
+#: Memory for runsc's commands, and for the state of the sandbox's kernel, during a save.
+_SAVE_BYTES: Final = 512 * MIB
+#: Flags for a current release. The platform is how gVisor intercepts system calls. A resumed
+#: sandbox has other user ids and another name, so `resuming.py` compares the bundles itself.
+_CURRENT_FLAGS: Final = ("--platform=systrap", "--allow-suid", "--restore-spec-validation=ignore")
 #: Flags for an old release, whose platform systrap uses CPU while the sandbox is idle.
 _OLD_FLAGS: Final = ("--platform=ptrace",)
 #: What an old release cannot do.
@@ -108,7 +119,6 @@ _OLD_REFUSED_SYSCALLS: Final = (Rule("fgetxattr", errno.EOPNOTSUPP),)
 _CURRENT_REFUSED_SYSCALLS: Final = (seccomp.NO_NOTIFICATIONS,)
 #: The index of the process limit in the supervisor's command line.
 _PROCESSES_ARGUMENT: Final = 4
-_CONTAINER: Final = "sandbox"
 _MEMINFO: Final = "meminfo"
 _SHARED: Final = "shared"
 #: How often to check whether the supervisor listens.
@@ -150,6 +160,7 @@ class GvisorRuntime(CgroupRuntime):
             Capability.PAUSE,
             Capability.PAUSED_FILES,
             Capability.LIVE_MEMORY_LIMIT,
+            Capability.MEMORY,
             *NEED_CURRENT_RELEASE,
         }
     )
@@ -158,6 +169,8 @@ class GvisorRuntime(CgroupRuntime):
             Capability.OWN_KERNEL: "a sandbox with a network uses the node's kernel for sockets",
             Capability.SHARED_LOCKS: "file locks are not visible to other sandboxes",
             Capability.DEVICES: "gVisor has no drivers for the devices",
+            Capability.MEMORY: "except with volumes, a tmpfs, the image `host`, or a Unix socket "
+            f"on its disk; with a network, {_ONLY_CURRENT}",
             Capability.SETUID: _ONLY_CURRENT,
             Capability.FILE_ATTRIBUTES: f"{_ONLY_CURRENT}; programs can set only `user.*`",
             Capability.DEV_TTY: _ONLY_CURRENT,
@@ -177,6 +190,12 @@ class GvisorRuntime(CgroupRuntime):
         super().__init__(data, journal, cgroups, IdRanges(journal.path, used))
         #: Empty until the probe has found a runsc.
         self._runsc = release.Runsc(path="", version="", date=0)
+        self._memory_format = ""
+
+    @property
+    def memory_format(self) -> str:
+        """The format of saved sandboxes. gVisor resumes only the checkpoints of its own release."""
+        return self._memory_format
 
     def _prepare(self) -> str:
         if not has_root():
@@ -194,6 +213,7 @@ class GvisorRuntime(CgroupRuntime):
         super()._prepare()
         (self._base / SHARED.lstrip("/")).mkdir(exist_ok=True)
         (self._base / SUPERVISOR_INSIDE.lstrip("/")).touch()
+        self._memory_format = f"gvisor-{self._runsc.version}/{describe_processor()}/{image.FORMAT}"
         return self._runsc.version
 
     def _missing_features(self) -> str | None:
@@ -204,12 +224,15 @@ class GvisorRuntime(CgroupRuntime):
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
-        """Start a sandbox. A sandbox that was stopped before still has its files."""
+        """Start a sandbox, or resume a saved one. A sandbox that has run still has its files."""
         limits = limits_with_defaults(spec)
         if limits.memory_bytes < _MEMORY_BYTES_MIN:
             raise StartError(_TOO_LITTLE_MEMORY)
         del devices
+        resume = Resume.find(record, disks, self._memory_format, limits)
         runtime_state = RuntimeState(record)
+        runtime_state.memory_bytes = limits.memory_bytes
+        runtime_state.frozen_ms = 0
         self._ids.release(runtime_state.uid)
         runtime_state.uid = self._ids.take()
         record.boot_id = boot_id()
@@ -217,51 +240,52 @@ class GvisorRuntime(CgroupRuntime):
         # Write the record first: a restarted agent needs it to find the cgroup and the mounts.
         self._journal.save(record)
         try:
-            launcher = await run_in_thread(self._launch, record, spec, disks)
-            return await self._wait_until_started(record, launcher, disks.start_timeout_s)
+            launcher = await run_in_thread(self._launch, record, spec, disks, resume)
+            if resume is None:
+                return await self._wait_until_started(record, launcher, disks.start_timeout_s)
+            try:
+                timeout_s = disks.start_timeout_s + resume.loading_s
+                return await self._wait_until_started(record, launcher, timeout_s, is_resumed=True)
+            finally:
+                await run_in_thread(resume.finish, self._shared(record), launcher.exit_code)
         except (OSError, RecursionError) as error:
             # RecursionError: An attacker who controlled the sandbox's kernel may have created more
             # nested directories than can be removed. Their memory is freed with the sandbox.
             raise StartError(str(error)) from None
 
     def _launch(
-        self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks
+        self,
+        record: Record,
+        spec: sandbox_pb2.SandboxSpec,
+        disks: SandboxDisks,
+        resume: Resume | None,
     ) -> Launcher:
         """Create the sandbox's cgroup, disk and bundle, and start runsc."""
         limits = limits_with_defaults(spec)
+        if resume is not None:  # the sandbox's kernel keeps its limit
+            limits = copy.copy(limits)
+            limits.processes_max = resume.layout.processes_max
+        runtime_state = RuntimeState(record)
         directory = self._journal.directory(record.sandbox_id)
         if self._cgroups is not None:
-            self._cgroups.create(RuntimeState(record).cgroup, _cgroup_limits(limits, self._runsc))
+            self._cgroups.create(runtime_state.cgroup, _cgroup_limits(limits, self._runsc))
         self._create_shared_directory(record, limits)
+        remove_leftovers(directory, keeps_pages=resume is not None)
         for name in ("bundle", "runsc"):
             remove_tree(directory / name, ignore_errors=True)
             (directory / name).mkdir(mode=0o700)
-        # Omit read-only files: such a file may not exist, and is not a mount during the first
-        # start.
-        mounted = [it.path for it in disks.mounts if not it.file]
-        mounted += (it.path for it in disks.volumes)
-        own = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
-        mounted += (it.path for it in own.tmpfs)
-        read_only = [*disks.mounted, *(it.path for it in disks.volumes if it.read_only)]
-        read_only += (it.path for it in own.tmpfs if it.read_only)
-        gvisor_bundle.write_bundle(
-            directory / "bundle",
-            gvisor_bundle.BundleSettings(
-                hostname=hardening.hostname(own, record.wanted),
-                first_id=RuntimeState(record).uid,
-                shared_memory_bytes=shared_memory_bytes(limits),
-                arguments=self._arguments(record, limits),
-                mounted=tuple(sorted(mounted, key=mount_order)),
-                read_only=tuple(read_only),
-                images=tuple(disks.mounted),
-                no_exec=tuple(it.path for it in own.tmpfs if not it.executable),
-                has_read_only_root=hardening.has_read_only_root(own, record.wanted),
-                restrictions=hardening.restrictions(own),
-                locked_memory_max=hardening.locked_memory_max(own),
-            ),
-        )
+        bundle = gvisor_bundle.settings_for(record, disks, limits, self._arguments(record, limits))
+        gvisor_bundle.write_bundle(directory / "bundle", bundle)
         meminfo = gvisor_bundle.meminfo(limits.memory_bytes)
         (directory / "bundle" / _MEMINFO).write_text(meminfo, encoding="ascii")
+        machine = describe_sandbox(record, disks, bundle, self._memory_format)
+        obstacle = find_obstacle(record, disks, self._runsc)
+        runtime_state.obstacle = obstacle or ""
+        runtime_state.machine = "" if obstacle else msgspec.json.encode(machine).decode()
+        if resume is None:
+            os.link(self._program, directory / "bundle" / image.SUPERVISOR)
+        else:
+            resume.prepare(machine, obstacle, self._shared(record), bundle.hostname)
         with LaunchDescriptors() as descriptors:
             descriptors.log = os.open(
                 self._start_log(record), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600
@@ -269,10 +293,12 @@ class GvisorRuntime(CgroupRuntime):
             disk = self._disks.open(disks.writable_disk, limits.disk_bytes)
             settings = [f"disk={descriptors.add(disk)}"]
             settings += self._launcher_settings(record, disks, descriptors)
-            settings += self._settings(record)
+            settings += self._settings(record, resumes=resume is not None)
             # A new launcher sees the mounts that were made until now.
-            launcher = Launcher(SUPERVISOR, RuntimeState(record).uid)
+            launcher = Launcher(SUPERVISOR, runtime_state.uid)
             self._children[self._tag(record)] = launcher
+            if resume is not None:
+                resume.use_up()
             launcher.launch(settings, descriptors)
         return launcher
 
@@ -287,22 +313,23 @@ class GvisorRuntime(CgroupRuntime):
         (output / _SHARED).mkdir(mode=0o700)
         os.chown(output / _SHARED, RuntimeState(record).uid, RuntimeState(record).uid)
 
-    def _settings(self, record: Record) -> Iterator[str]:
+    def _settings(self, record: Record, *, resumes: bool) -> Iterator[str]:
         """Yield the launcher's settings that only this runtime needs."""
         directory = self._journal.directory(record.sandbox_id)
         yield f"open-files={_FILES_MAX}"
         stage = gvisor_bundle.STAGE
         yield from (f"bind={directory / 'bundle'}", f"at={stage}/bundle")
         yield from (f"bind={directory / 'bundle' / _MEMINFO}", "at=/proc/meminfo")
-        yield from (f"bind={self._program}", f"at={stage}/supervisor")
+        yield from (f"bind={directory / 'bundle' / image.SUPERVISOR}", f"at={stage}/supervisor")
         yield from (f"share={directory / 'runsc'}", f"at={stage}/runsc")
         yield from (f"share={self._shared_directory(record)}", f"at={stage}/shared")
         yield f"program={self._runsc.path}"
         release_flags = _CURRENT_FLAGS if self._runsc.is_current else _OLD_FLAGS
+        command = ["restore", f"--image-path={stage}/bundle"] if resumes else ["run"]
         for argument in (
             *("runsc", f"--root={stage}/runsc", *release_flags, *_FLAGS),
-            *(_network(record), "run", "--detach", f"--bundle={stage}/bundle"),
-            *(f"--pid-file={stage}/runsc/pid", _CONTAINER),
+            *(_network(record), *command, "--detach", f"--bundle={stage}/bundle"),
+            *(f"--pid-file={stage}/runsc/pid", CONTAINER),
         ):
             yield f"argument={argument}"
 
@@ -315,7 +342,7 @@ class GvisorRuntime(CgroupRuntime):
         )
 
     async def _wait_until_started(
-        self, record: Record, launcher: Launcher, timeout_s: float
+        self, record: Record, launcher: Launcher, timeout_s: float, *, is_resumed: bool = False
     ) -> Guest:
         """Wait until runsc has ended and the supervisor listens."""
         runtime_state = RuntimeState(record)
@@ -324,7 +351,7 @@ class GvisorRuntime(CgroupRuntime):
                 await _wait_for_exit(launcher)
                 runtime_state.pid = self._read_pid(record)
                 runtime_state.start_ticks = 0
-                guest = self._find(record)
+                guest = self._find(record, is_resumed=is_resumed)
                 if guest is None:
                     raise StartError(
                         f"the sandbox ended during its start: {self.read_start_log(record)}"
@@ -369,16 +396,22 @@ class GvisorRuntime(CgroupRuntime):
     def _shared_directory(self, record: Record) -> Path:
         return self._output_directory(record) / _SHARED
 
+    def _shared(self, record: Record) -> SharedDirectory:
+        return SharedDirectory(self._shared_directory(record), RuntimeState(record).uid)
+
     # ── adopt and resize ──
 
     async def adopt(self, record: Record) -> Guest | None:
         """Find a running sandbox by the pid and start time of its kernel."""
-        return self._find(record)
+        guest = self._find(record)
+        if guest is not None:
+            with contextlib.suppress(OSError):  # the sandbox was killed
+                await run_in_thread(guest.memory.finish_save)
+        return guest
 
-    def _find(self, record: Record) -> GvisorGuest | None:
+    def _find(self, record: Record, *, is_resumed: bool = False) -> GvisorGuest | None:
         runtime_state = RuntimeState(record)
-        kernel = runtime_state.find_process()
-        if kernel is None:
+        if self._cgroups is None or (kernel := runtime_state.find_process()) is None:
             return None
         runtime_state.start_ticks = kernel.start_ticks
         try:
@@ -388,9 +421,18 @@ class GvisorRuntime(CgroupRuntime):
             if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
                 raise  # the sandbox may well run
             return None
-        shared = SharedDirectory(self._shared_directory(record), runtime_state.uid)
+        memory = GvisorMemory(
+            self._journal.directory(record.sandbox_id),
+            runtime_state,
+            self._cgroups,
+            SharedChannel(self._shared(record)),
+            self._runsc.path,
+            self._memory_format,
+            partial(self._set_save_limits, record),
+            is_resumed,
+        )
         return GvisorGuest(
-            self._location(record), shared, kernel, file_server, has_network=bool(record.device)
+            self._location(record), memory, kernel, file_server, has_network=bool(record.device)
         )
 
     def _find_file_server(self, record: Record) -> Process:
@@ -416,12 +458,8 @@ class GvisorRuntime(CgroupRuntime):
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
         directory = self._journal.directory(record.sandbox_id)
         arguments = gvisor_bundle.arguments_in(directory / "bundle")
-        if self._cgroups is not None and RuntimeState(record).cgroup:
-            # The kernel keeps the process limit of its start, and ends if it lacks host threads.
-            live_limits = copy.copy(limits)
-            live_limits.processes_max = parse_integer(arguments[_PROCESSES_ARGUMENT]) + 1
-            cgroup_limits = _cgroup_limits(live_limits, self._runsc)
-            self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
+        self._set_cgroup_limits(record, limits)
+        RuntimeState(record).memory_bytes = limits.memory_bytes
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
         if arguments != self._arguments(record, limits):
@@ -431,6 +469,37 @@ class GvisorRuntime(CgroupRuntime):
                 "sandbox",
             )
         resize_files(directory, limits)
+
+    def _started_processes_max(self, record: Record) -> int:
+        bundle = self._journal.directory(record.sandbox_id) / "bundle"
+        return parse_integer(gvisor_bundle.arguments_in(bundle)[_PROCESSES_ARGUMENT]) + 1
+
+    def _set_cgroup_limits(self, record: Record, limits: sandbox_pb2.Limits) -> None:
+        if self._cgroups is not None and RuntimeState(record).cgroup:
+            # The kernel keeps the process limit of its start, and ends if it lacks host threads.
+            live_limits = copy.copy(limits)
+            live_limits.processes_max = self._started_processes_max(record)
+            cgroup_limits = _cgroup_limits(live_limits, self._runsc)
+            self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
+
+    def _set_save_limits(self, record: Record, during_save: bool) -> int:
+        """See `GvisorMemory`. During a save, each page is also in the cache of its file."""
+        spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+        limits = copy.copy(limits_with_defaults(spec))
+        processes_max = self._started_processes_max(record)
+        if during_save and processes_max > max(2, limits.processes_max):
+            raise OSError(errno.EINVAL, "its process limit was lowered: raise it, or restart it")
+        limits.memory_bytes = RuntimeState(record).memory_bytes
+        if during_save:
+            limits.memory_bytes = 2 * limits.memory_bytes + _SAVE_BYTES
+            limits.cpu_millicores += 1000
+        try:
+            self._set_cgroup_limits(record, limits)
+        except OSError as error:
+            if during_save:
+                raise
+            logger.warning("cannot lower the limits after a save", extra={"error": str(error)})
+        return processes_max
 
     # ── kill and delete ──
 

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import itertools
 import os
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,8 @@ from prism_agent.runtime.guest import ExecFiles
 from prism_contract.numerals import is_integer
 from prism_daemon_base.files import write_all
 
+#: The supervisor's socket in the directory.
+CONTROL: Final = "control"
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 #: Maximum entries that `sweep` checks. An agent that crashed leaves only a few files, but a
 #: compromised kernel may have created a million, which would block the event loop at each connect.
@@ -122,13 +125,16 @@ class SharedChannel:
     _files: SharedFiles
 
     def __init__(self, shared: SharedDirectory) -> None:
-        self._shared = shared
-        self.socket = shared.directory / "control"
+        self.shared = shared
+        self.socket = shared.directory / CONTROL
+        #: Set at each connect. A save clears it, to wait for the next one.
+        self.connected = threading.Event()
 
     def on_connected(self, rings: Path) -> None:
         """Remove the files of execs that were never requested."""
-        self._files = SharedFiles(self._shared, rings)
+        self._files = SharedFiles(self.shared, rings)
         self._files.sweep()
+        self.connected.set()
 
     def hand_over(self, files: ExecFiles, closing: list[int]) -> tuple[Sequence[int], int]:
         """Put the files of an exec into the shared directory."""
@@ -140,7 +146,7 @@ class SharedChannel:
         """Unlink the command. The supervisor starts only what it has unlinked itself."""
         del ring
         try:
-            (self._shared.directory / f"{number}{SHARED_SPEC}").unlink()
+            (self.shared.directory / f"{number}{SHARED_SPEC}").unlink()
         except OSError:
             return False
         return True

@@ -49,6 +49,7 @@ from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.limits import check_disk_size, limits_with_defaults, shared_memory_bytes
 from prism_agent.runtime.namespaces.runtime import open_log
 from prism_agent.runtime.runtime_state import RuntimeState
+from prism_agent.runtime.saved_guests import cannot_resume, check_resumable
 from prism_agent.runtime.vm import qemu, saving, sizes
 from prism_agent.runtime.vm.guest import (
     SYNC_TIMEOUT_S,
@@ -67,7 +68,7 @@ from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.threads import run_in_thread
-from prism_daemon_base.capabilities import Capability, can_resume
+from prism_daemon_base.capabilities import Capability
 
 #: A library that is preloaded into QEMU, so that VMs can be saved and can share their memory.
 MEMORY_LIBRARY: Final = Path(__file__).parent / "preload" / "libprism-memory.so"
@@ -233,12 +234,7 @@ class VmRuntime(CgroupRuntime):
         source = ticket if ticket.exists() else disks.writable_disk
         if saved := find_saved(source):
             is_copy = source != disks.writable_disk and not record.wanted.resumes
-            if not disks.may_resume:
-                raise StartError("it is saved with its memory: start it first")
-            if not can_resume(self._machine, saved.machine):
-                raise saving.cannot_resume(
-                    f"it needs {saved.machine}, and this node has {self._machine}"
-                )
+            check_resumable(saved, disks, self._machine)
             sizes.check_saved(saved, limits, is_copy=is_copy)
         runtime_state = RuntimeState(record)
         self._ids.release(runtime_state.uid)
@@ -394,11 +390,9 @@ class VmRuntime(CgroupRuntime):
             mounts=launch.digest_mounts(disks.image, disks.mounted.values()),
         )
         if saved and (saved.mounts != machine.mounts or not launch.can_be_saved):
-            raise saving.cannot_resume(
-                "it had other volumes, mounts, hardening or secrets as files"
-            )
+            raise cannot_resume("it had other volumes, mounts, hardening or secrets as files")
         if saved and saved.has_network != machine.has_network:
-            raise saving.cannot_resume("it had no network")
+            raise cannot_resume("it had no network")
         RuntimeState(record).machine = (
             msgspec.json.encode(machine).decode() if launch.can_be_saved else ""
         )

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import hashlib
 import os
 import select
 import socket
@@ -23,26 +22,30 @@ from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import check_space
 from prism_agent.data.disks.saved_machine import SavedMachine, mark_used, write_header
 from prism_agent.data.disks.user import MachineCopy
-from prism_agent.errors import StartError
 from prism_agent.guest.supervisor.protocol import EXECS_MAX
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.runtime.runtime_state import RuntimeState
-from prism_agent.runtime.vm import qemu
-from prism_agent.runtime.vm.memory_copy import MemoryCopy
-from prism_agent.runtime.vm.monitor import SAVING_SOCKET, STEP_TIMEOUT_S, Monitor, connect
-from prism_agent.runtime.vm.saved_execs import (
+from prism_agent.runtime.saved_execs import (
     ENTRY_BYTES,
     HeldExec,
     hold_execs,
     read_execs,
     write_execs,
 )
+from prism_agent.runtime.saved_guests import (
+    INPUT_WAIT_S,
+    UNFINISHED,
+    USES_NODE_FILES,
+    describe_processor,
+    input_waits,
+)
+from prism_agent.runtime.vm import qemu
+from prism_agent.runtime.vm.memory_copy import MemoryCopy
+from prism_agent.runtime.vm.monitor import SAVING_SOCKET, STEP_TIMEOUT_S, Monitor, connect
 
 #: Increase this when VMs that the last release has saved can no longer be resumed: after a change
 #: of the devices, of the channel's frames, or of the format of saved execs.
 FORMAT: Final = 2
-#: A marker file in the sandbox's directory, which exists while a save is in progress.
-_UNFINISHED: Final = "unfinished-save"
 _EXECS: Final = "execs"
 #: The first of `enum saving_kind` in guest/supervisor/src/vm/agent.h: freeze the disk and programs.
 _HOLD: Final = struct.pack("=Q", 1)
@@ -56,8 +59,6 @@ _RESUME: Final = struct.pack("=Q", 4)
 _ERROR: Final = struct.Struct("=q")
 #: While the bridge does not answer, `on_part` is called and the deadline is checked this often.
 _CHECK_INTERVAL_MS: Final = 100
-#: Time for the commands of a VM to read the input that waits on the node, before a save fails.
-_INPUT_WAIT_S: Final = 5.0
 #: QEMU_USER in guest/supervisor/src/launcher/jail.h.
 _QEMU_USER: Final = 1
 
@@ -66,28 +67,9 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
     """Return the format of saved VMs. Only nodes with the same format can resume them."""
     processor = "emulation"
     if accelerator == qemu.KVM:  # the guest has seen the model and the features of this processor
-        first_cpu = Path("/proc/cpuinfo").read_text("ascii", "replace").partition("\n\n")[0]
-        keys = ("vendor_id", "cpu family", "model\t", "flags")
-        facts = "".join(line for line in first_cpu.splitlines() if line.startswith(keys))
-        processor = f"kvm-{hashlib.sha256(facts.encode()).hexdigest()[:12]}"
+        processor = f"kvm-{describe_processor()}"
     release = ".".join(qemu_version.split(".")[:2])
     return f"{processor}/qemu-{release}/linux-{kernel_version}/{FORMAT}"
-
-
-def cannot_resume(why: str) -> StartError:
-    """Return the error for a saved VM that does not fit its sandbox or its node."""
-    return StartError(
-        f"the saved machine cannot resume, because {why}. With --without-memory, a copy gets only "
-        "the files, and has no such demands"
-    )
-
-
-def _input_waits() -> BlockingIOError:
-    return BlockingIOError(
-        errno.EINPROGRESS,
-        "a command has not read all its input, and the saved machine would lack a part of it: "
-        "try again when the command has read it, or has ended",
-    )
 
 
 def _send_request(bridge: socket.socket, request: bytes, *descriptors: int) -> None:
@@ -107,7 +89,7 @@ def _read_answer(
     packet = bridge.recv(_ERROR.size + EXECS_MAX * ENTRY_BYTES)
     error = _ERROR.unpack_from(packet)[0] if len(packet) >= _ERROR.size else errno.EPIPE
     if error == errno.EINPROGRESS:
-        raise _input_waits()
+        raise input_waits()
     if error:
         raise OSError(errno.EIO, f"the machine cannot {step}: {os.strerror(error % 256)}")
     return packet[_ERROR.size :]
@@ -131,7 +113,7 @@ def _check_no_new_input(bridge: socket.socket) -> None:
     """End the hold of a stopped VM, and check that no input has come for it since the hold."""
     bridge.shutdown(socket.SHUT_WR)
     if bridge.recv(_ERROR.size):
-        raise _input_waits()
+        raise input_waits()
 
 
 @contextlib.contextmanager
@@ -215,7 +197,7 @@ class VmMemory:
         """
         if self.runtime_state.machine:
             return None
-        return "it uses directories of its node (a volume, or the image `host`)"
+        return USES_NODE_FILES
 
     def _description(self) -> SavedMachine:
         return msgspec.json.decode(self.runtime_state.machine, type=SavedMachine)
@@ -308,7 +290,7 @@ class VmMemory:
         if not runtime_state.is_frozen:
             self.sync()  # so that the freeze of the disk is shorter
         with _translate_timeout(), contextlib.ExitStack() as stack:
-            (directory / _UNFINISHED).touch(mode=0o600)
+            (directory / UNFINISHED).touch(mode=0o600)
             bridge = stack.enter_context(connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET))
             stack.callback(self.finish_save)
             self.set_save_limits(True)
@@ -317,7 +299,7 @@ class VmMemory:
             with Monitor(directory) as monitor:
                 monitor.prepare()
                 # The programs of a paused VM would run during the wait.
-                entries = _hold(bridge, on_part, 0 if runtime_state.is_frozen else _INPUT_WAIT_S)
+                entries = _hold(bridge, on_part, 0 if runtime_state.is_frozen else INPUT_WAIT_S)
                 monitor.call("stop")
                 monitor.begin_save()
                 execs = hold_execs(directory / _EXECS, entries)
@@ -336,14 +318,14 @@ class VmMemory:
 
         If the VM is saved in its own disk, kill it.
         """
-        if not (self.directory / _UNFINISHED).exists():
+        if not (self.directory / UNFINISHED).exists():
             return
         if saved_machine.find_saved(self.directory / DISK):  # it must not run twice
             self.cgroups.kill(self.runtime_state.cgroup)
         with contextlib.ExitStack() as stack:
             # Remove the marker even after an error. Otherwise a QEMU that stalls would delay each
             # later start of the agent.
-            stack.callback((self.directory / _UNFINISHED).unlink)
+            stack.callback((self.directory / UNFINISHED).unlink)
             if self.cgroups.pids(self.runtime_state.cgroup):
                 self.cgroups.thaw(self.runtime_state.cgroup)
                 stack.callback(self.set_save_limits, False)

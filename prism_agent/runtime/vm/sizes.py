@@ -14,8 +14,8 @@ from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import CgroupLimits, Cgroups
 from prism_agent.runtime.limits import limits_with_defaults
 from prism_agent.runtime.runtime_state import RuntimeState
+from prism_agent.runtime.saved_guests import cannot_resume
 from prism_agent.runtime.vm import qemu
-from prism_agent.runtime.vm.saving import cannot_resume
 from prism_agent.storage.record import Record
 from prism_contract.limits import MIB
 

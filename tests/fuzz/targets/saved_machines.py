@@ -9,7 +9,7 @@ from prism_agent import limits
 from prism_agent.data.disks.disk import GUEST_HEADER, GUEST_MAGIC, is_guest_disk
 from prism_agent.data.disks.saved_machine import find_saved, forget_memory
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES
-from prism_agent.runtime.vm.saved_execs import read_execs
+from prism_agent.runtime.saved_execs import read_execs
 from prism_contract.limits import MIB
 
 

@@ -84,6 +84,13 @@ static void close_forward(struct forward *forward, bool aborted)
     forward->used = false;
 }
 
+void abort_forwards(void)
+{
+    for (struct forward *forward = forwards; forward < forwards + FORWARDS_MAX; forward++)
+        if (forward->used)
+            close_forward(forward, true);
+}
+
 /* Close a forward whose sockets could not be added to epoll. Without events, it would hang
  * forever. */
 static void close_if_unwatched(struct forward *forward)

@@ -38,6 +38,8 @@ int forward_from_peer(int *fd, int64_t port, uint32_t address, uint32_t next_add
 /* Start the forward in the bridge, with the accepted connection in place of a port. On success, the
  * forward owns both descriptors. */
 int forward_accepted(int framed, int accepted);
+/* Reset all connections, and close all listeners. */
+void abort_forwards(void);
 /* Handle epoll events of a forward's socket; see SOURCE_FORWARD for the index. */
 void handle_forward_event(uint32_t index, uint32_t events);
 

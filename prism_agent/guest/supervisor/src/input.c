@@ -4,20 +4,26 @@
 #include <unistd.h>
 
 #include "epoll.h"
+#include "shared_directory.h"
 
 #define BUFFER_BYTES 4096
 
 /* Bytes that were read from the FIFO of each exec and not yet written to its program. */
 static char buffers[EXECS_MAX][BUFFER_BYTES];
 
-void close_input(struct exec *exec)
+void suspend_input(struct exec *exec)
 {
     if (exec->fifo >= 0)
         unwatch(exec->fifo);
-    if (exec->stdin_full)
-        unwatch(exec->stdin_write);
     close_fd(&exec->fifo);
     close_fd(&exec->fifo_writer);
+}
+
+void close_input(struct exec *exec)
+{
+    suspend_input(exec);
+    if (exec->stdin_full)
+        unwatch(exec->stdin_write);
     exec->stdin_full = false;
 }
 
@@ -32,6 +38,14 @@ void watch_input(struct exec *exec)
 {
     if (exec->fifo >= 0 && !watch(exec->fifo, SOURCE_INPUT, (uint32_t)(exec - execs), EPOLLIN))
         end_input(exec);
+}
+
+void reopen_input(struct exec *exec, const char *suffix)
+{
+    if (open_fifo(exec, suffix) != 0)
+        end_input(exec);
+    else if (!exec->stdin_full)
+        watch_input(exec);
 }
 
 /* Watch the program's stdin until it has space if it is full; otherwise watch the FIFO for data. */

@@ -136,8 +136,7 @@ void limit_lease(uint64_t left_ns)
         lease_end_ns = now_ns(CLOCK_BOOTTIME) + left_ns;
 }
 
-/* Extend the timeouts of execs by the duration of a pause that has just ended. */
-static int add_pause(int64_t paused_ns)
+int add_pause(int64_t paused_ns)
 {
     if (paused_ns < 0 || paused_ns > INT64_MAX / 4)
         return EINVAL;

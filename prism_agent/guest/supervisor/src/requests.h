@@ -22,6 +22,9 @@ uint64_t lease_left_ns(void);
 /* Shorten the lease, so that the sandbox is killed after this time at the latest. */
 void limit_lease(uint64_t left_ns);
 
+/* Extend the timeouts of execs by the duration of a pause that has just ended. Returns 0 or EINVAL. */
+int add_pause(int64_t paused_ns);
+
 /* Send SIGTERM to all other processes. The supervisor exits when they have all ended. */
 void terminate(void);
 

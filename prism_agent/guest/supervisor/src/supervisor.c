@@ -24,6 +24,7 @@
  * Each module uses only the modules that are listed below it:
  *
  *   supervisor                                        main loop and timers
+ *   hold                                              checkpoints of gVisor
  *   requests                                          requests of the agent
  *   start, processes, forward                         execs, and connections to ports
  *   calls/                                            system calls that the supervisor sees first
@@ -58,6 +59,7 @@
 #include "rate.h"
 #include "forward.h"
 #include "gvisor.h"
+#include "hold.h"
 #include "requests.h"
 #include "restrictions.h"
 #include "scan/plain_files.h"
@@ -81,6 +83,8 @@
 #define TERMINALS_NS 50000000
 
 static int listen_fd, signal_fd;
+/* The agent has connected to ask for a hold, which begins after the current events. */
+static bool must_hold;
 
 static void handle_requests(void)
 {
@@ -92,6 +96,23 @@ static void handle_requests(void)
         ;
 }
 
+static void accept_agent(void)
+{
+    if (!(must_hold = is_hold_requested()))
+        accept_connection(listen_fd);
+}
+
+static void hold_for_checkpoint(void)
+{
+    must_hold = false;
+    handle_requests();
+    close_fd(&listen_fd);
+    unlink(SHARED_CONTROL);
+    hold();
+    if ((listen_fd = listen_in_directory()) < 0 || !watch(listen_fd, SOURCE_LISTENER, 0, EPOLLIN))
+        exit(5);
+}
+
 /* Return whether the timeout of an exec has expired. After a pause of the sandbox, a pending
  * request may extend the timeout. It comes on a new connection if the agent has restarted. */
 static bool is_overdue(const struct exec *exec)
@@ -100,10 +121,10 @@ static bool is_overdue(const struct exec *exec)
         return false;
     handle_requests();
     if (!in_machine) {
-        accept_connection(listen_fd);
+        accept_agent();
         handle_requests();
     }
-    return exec->deadline_ns && exec->deadline_ns <= now_ns(CLOCK_MONOTONIC);
+    return !must_hold && exec->deadline_ns && exec->deadline_ns <= now_ns(CLOCK_MONOTONIC);
 }
 
 /* Handle timeouts and retries that are due. Returns the milliseconds until the next one, or -1. */
@@ -198,7 +219,7 @@ static void serve(void)
             uint32_t source = (uint32_t)(events[i].data.u64 >> 32), index = (uint32_t)events[i].data.u64;
             has_other_work |= source != SOURCE_OUTPUT;
             if (source == SOURCE_LISTENER)
-                accept_connection(listen_fd);
+                accept_agent();
             else if (source == SOURCE_SIGNAL)
                 handle_signals();
             else if (source == SOURCE_OUTPUT && execs[index / 2].used)
@@ -214,6 +235,8 @@ static void serve(void)
             else if (source == SOURCE_CONNECTION)
                 handle_requests();
         }
+        if (must_hold)
+            hold_for_checkpoint();
         /* After a pause of the sandbox, a request may extend the lease. Under gVisor, epoll can
          * learn of that request later than of the timeout. */
         if (lease_over)
@@ -283,7 +306,9 @@ static int supervise(int argc, char **argv)
     if (set_restrictions(getenv(RESTRICTIONS_VARIABLE)) != 0 || check_restrictions(processes_max > 0) != 0)
         return 3;
     bool in_gvisor = argv[2][0] == '/';
-    listen_fd = in_gvisor ? listen_in_directory(argv[2]) : atoi(argv[2]);
+    if (in_gvisor && enter_directory(argv[2]) != 0)
+        return 4;
+    listen_fd = in_gvisor ? listen_in_directory() : atoi(argv[2]);
     open_files_max = (rlim_t)atoll(argv[3]);
     if (!prepare() || fcntl(listen_fd, F_SETFD, FD_CLOEXEC) != 0 || fcntl(listen_fd, F_SETFL, O_NONBLOCK) != 0)
         return 4;

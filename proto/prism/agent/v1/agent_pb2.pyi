@@ -521,6 +521,8 @@ class OfferedDisk(_message.Message):
     BEGAN_WITH_DISK_FIELD_NUMBER: _builtins.int
     MAP_BLOB_FIELD_NUMBER: _builtins.int
     NEXT_STEP_FIELD_NUMBER: _builtins.int
+    MACHINE_BLOB_FIELD_NUMBER: _builtins.int
+    PAGES_BLOB_FIELD_NUMBER: _builtins.int
     blob: _builtins.str
     """Id of the blob with its files, or for a virtual machine with its blocks. Empty if there is no disk,
     because no sandbox has started with it.
@@ -539,6 +541,9 @@ class OfferedDisk(_message.Message):
     """For a virtual machine with `layers`: id of the blob that says which blocks its own disk has."""
     next_step: _builtins.int
     """For a sandbox with a history: the number of its next step."""
+    machine_blob: _builtins.str
+    """For a saved sandbox whose disk the node mounts: ids of the blobs with its state and its memory."""
+    pages_blob: _builtins.str
     @_builtins.property
     def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a sandbox: ids of the snapshot layers on which its disk is based, the lowest first."""
@@ -554,10 +559,12 @@ class OfferedDisk(_message.Message):
         began_with_disk: _builtins.bool = ...,
         map_blob: _builtins.str = ...,
         next_step: _builtins.int = ...,
+        machine_blob: _builtins.str = ...,
+        pages_blob: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "began_with_disk", b"began_with_disk", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers", "map_blob", b"map_blob", "next_step", b"next_step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "began_with_disk", b"began_with_disk", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers", "machine_blob", b"machine_blob", "map_blob", b"map_blob", "next_step", b"next_step", "pages_blob", b"pages_blob"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

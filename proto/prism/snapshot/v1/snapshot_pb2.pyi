@@ -272,7 +272,9 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def layers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotLayer]:
-        """The layers with its files, the lowest first. Snapshots share them."""
+        """The layers with its files, the lowest first. Snapshots share them. With `memory_format` and
+        without `is_machine`, the last one has the memory.
+        """
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:

@@ -17,7 +17,7 @@ from prism_agent.data.disks.saved_machine import (
 )
 from prism_agent.guest.supervisor import wire
 from prism_agent.guest.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
-from prism_agent.runtime.vm.saved_execs import hold_execs, read_execs, write_execs
+from prism_agent.runtime.saved_execs import hold_execs, read_execs, write_execs
 from prism_contract.limits import MIB
 
 SAVED = SavedMachine(machine="kind", disk_bytes=MIB + 8192, memory_bytes=MIB, state_bytes=5)

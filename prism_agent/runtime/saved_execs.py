@@ -1,6 +1,6 @@
-"""Stores the records and the output of running execs in the file of a saved VM.
+"""Stores the records and the output of running execs in the file of a saved machine.
 
-Each exec is stored as the bridge's entry, two sizes, the record, and the data of the ring.
+Each exec is stored as the supervisor's entry, two sizes, the record, and the data of the ring.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, ProtocolError
 
 #: `struct saved_exec` in guest/supervisor/src/vm/agent.h, up to the header of the ring.
-_ENTRY: Final = struct.Struct("=Q16x")
+_ENTRY: Final = struct.Struct("=Q13x?2x")
 ENTRY_BYTES: Final = _ENTRY.size + wire.RING_HEADER.size
 _SIZES: Final = struct.Struct("=II")
 #: JSON needs up to six bytes for a character of a command.
@@ -27,7 +27,7 @@ _RECORD_BYTES_MAX: Final = 8 * limits.ARGV_KEPT_MAX
 
 
 class HeldExec(NamedTuple):
-    """An exec at the moment in which its VM is saved."""
+    """An exec at the moment in which its sandbox is saved."""
 
     entry: bytes
     record: bytes
@@ -38,8 +38,14 @@ def _decode(entry: bytes) -> tuple[int, wire.RingHeaderFields]:
     return _ENTRY.unpack_from(entry)[0], header
 
 
+def describe_entry(entry: bytes) -> tuple[int, bool]:
+    """Return the number of an exec, and whether its stdin is open."""
+    number, has_input = _ENTRY.unpack_from(entry)
+    return number, has_input
+
+
 def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
-    """Return the execs that the bridge has listed, with their records from `execs`."""
+    """Return the execs that the supervisor has listed, with their records from `execs`."""
     held = []
     read = functools.cache(_last_records)
     for offset in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
@@ -55,7 +61,7 @@ def _last_records(path: str) -> dict[int, bytes]:
     return {number: each for number, lines in found for each in lines if each.endswith(b"}")}
 
 
-def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> int:
+def write_execs(rings: Path, held: list[HeldExec], file: int, offset: int) -> int:
     """Append execs to a file, and return the written size. The execs may have continued since."""
     position = offset
     for entry, record in held:
@@ -65,7 +71,7 @@ def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> in
         tail = header.head
         with (
             contextlib.suppress(FileNotFoundError, ProtocolError),
-            contextlib.closing(Ring.open(execs / f"{number}.ring")) as ring,
+            contextlib.closing(Ring.open(rings / f"{number}.ring")) as ring,
         ):
             copy_range(ring.fileno(), RING_HEADER_BYTES, file, start, size)
             # Advance the tail, because output that was overwritten meanwhile is not in the copy.
@@ -79,11 +85,15 @@ def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> in
     return position - offset
 
 
-def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator[tuple[bytes, int]]:
-    """Create the files of saved execs in a directory. The saved data is untrusted.
+def read_execs(
+    execs: Path, file: int, offset: int, size_bytes: int, rings: Path | None = None
+) -> Iterator[tuple[bytes, int]]:
+    """Create the files of saved execs in a directory, or their rings in `rings`.
+
+    The saved data is untrusted.
 
     Yields:
-        Each exec's entry for the bridge, and its ring, which stays open until the next iteration.
+        Each exec's entry for the supervisor, and its ring, which is open until the next iteration.
     """
     execs.mkdir(mode=0o700, exist_ok=True)
     position = offset
@@ -106,12 +116,14 @@ def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator
         if record.endswith(b"}") and record != last:  # or the file would grow with each resume
             exec_records.append(execs, number, record)
         # After a failed start, the output of an earlier run must still be there.
-        temporary = execs / "resumed"
+        temporary = (rings or execs) / "resumed"
         temporary.unlink(missing_ok=True)
         with contextlib.closing(Ring.create(temporary, header.capacity)) as ring:
             copy_range(file, data_offset, ring.fileno(), RING_HEADER_BYTES, size)
             yield prefix[:ENTRY_BYTES], ring.fileno()
-        temporary.rename(execs / f"{number}.ring")
+        temporary.rename(temporary.with_name(f"{number}.ring"))
+        if rings:  # the agent prefers a ring that was moved to the disk
+            (execs / f"{number}.ring").unlink(missing_ok=True)
         position = data_offset + size
     if position != end:
         raise OSError(errno.EBADMSG, "its saved execs are damaged")
