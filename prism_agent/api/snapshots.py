@@ -107,6 +107,9 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     ) -> snapshot_pb2.Snapshot:
         """Save the files of a sandbox."""
         programs = await self._sandboxes.find_programs(request.sandbox)
+        with_memory = not request.without_memory and (
+            request.require_memory or await self._sandboxes.needs_memory(request.sandbox)
+        )
         async with hold_files(self._sandboxes, self._store, request.sandbox) as (record, disk):
             snapshot = new_snapshot(self._images, request, record)
             history = self._sandboxes.histories.find(request.sandbox)
@@ -115,7 +118,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
                 snapshot,
                 disk,
                 request.data_bytes_max,
-                with_memory=not request.without_memory,
+                with_memory=with_memory,
             )
             proto = self._to_proto(saved)
             proto.programs.extend(programs)

@@ -34,7 +34,7 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.sandboxes.history.programs import find_programs
+from prism_agent.sandboxes.history.programs import find_programs, has_only_files
 from prism_agent.sandboxes.history.texts import Redactor, text_threads
 from prism_agent.sandboxes.listener import Listener
 from prism_agent.sandboxes.readiness import Readiness
@@ -508,6 +508,18 @@ class SandboxAccess:
         """Return the ports on which programs of a sandbox listen; empty if it does not run."""
         handle = self._state.handles.get(sandbox_id)
         return [] if handle is None else await handle.execs.link.find_ports()
+
+    async def needs_memory(self, sandbox_id: str) -> bool:
+        """Return False if a snapshot of only the files of a sandbox loses nothing.
+
+        Such a snapshot is quicker, and starts in any runtime and with any mounts. A virtual machine
+        always needs its memory, because a boot is slow.
+        """
+        handle = self._find(sandbox_id, _WITH_DISK)
+        if handle.running is None or handle.running.guest.memory is None:
+            return True
+        is_machine = await self._mark_disk(handle)
+        return is_machine or not await has_only_files(handle, self._state.runtimes)
 
     async def find_programs(self, sandbox_id: str) -> list[str]:
         """Return the programs for a snapshot of a sandbox."""

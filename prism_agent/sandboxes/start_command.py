@@ -227,6 +227,7 @@ def _find_main(handle: SandboxHandle) -> Exec | None:
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:
     """Set up a resumed sandbox. Its command still runs, but in a copy it may not be ready yet."""
+    handle.execs.has_orphans = True  # a copy does not know the execs that may have left some
     if not handle.record.wanted.resumes:
         handle.record.awaits_ready = handle.spec.start_command.HasField("ready_check")
         handle.record.awaits_ready |= handle.record.must_replace_main

@@ -60,10 +60,10 @@ def snapshot(
 ) -> None:
     """Save a running, paused or stopped sandbox, and print the snapshot's name.
 
-    `sandbox create --snapshot` starts a new sandbox from it. With the runtime vm, the snapshot is
-    also a checkpoint of the running programs, which continue in the new sandbox. Otherwise the
-    snapshot is crash-consistent, as after a power failure, and has all files that were written
-    before.
+    `sandbox create --snapshot` starts a new sandbox from it. With the runtimes gvisor and vm, the
+    snapshot is also a checkpoint of the running programs, which continue in the new sandbox.
+    Otherwise the snapshot is crash-consistent, as after a power failure, and has all files that
+    were written before.
     """
     labels = quantities.parse_pairs(label, "--label", "step=3")
     with Client(settings.client_config()) as client, spinner("saving the disk"):
@@ -74,11 +74,8 @@ def snapshot(
                 memory=False if without_memory else None,
                 ttl=ttl,
                 labels=labels,
+                warn=_warn,
             )
-        )
-    if saved.why_no_memory and not without_memory:
-        print_message(
-            f"warning: the running programs are not in the snapshot: {saved.why_no_memory}"
         )
     write_change(settings.format, saved, saved.name)
 
@@ -174,12 +171,15 @@ def fork(
     request = make_request({"name": new_name, **flags.read_flags(given)})
     client = Client(settings.client_config())
     batch = fork_sandbox(
-        client.connection, name, request, count, memory=False if without_memory else None
+        client.connection,
+        name,
+        request,
+        count,
+        memory=False if without_memory else None,
+        warn=_warn,
     )
     run_creates(settings, client, batch, wait=True, fails_as_a_whole=True)
-    forks = batch.succeeded.values()
-    if not without_memory and any(it.runtime == "vm" and not it.can_save_memory for it in forks):
-        print_message(
-            "warning: the copies have booted without the running programs: a machine with a volume "
-            "or with the image `host` cannot be saved"
-        )
+
+
+def _warn(text: str) -> None:
+    print_message(f"warning: {text}")

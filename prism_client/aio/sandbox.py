@@ -206,7 +206,7 @@ class AsyncSandbox(AsyncSandboxCommands, AsyncSandboxNetwork, AsyncSandboxSnapsh
         Args:
             to_disk: Checkpoint the processes to disk, so that the sandbox uses no memory and no
                 capacity of a node. Its state is then SAVED, and it wakes at the next command or
-                file call, on any node. It needs the runtime "vm"; see
+                file call, on any node. It needs the runtime "gvisor" or "vm"; see
                 `SandboxInfo.can_save_memory`.
         """
         await self._wait_for_start()

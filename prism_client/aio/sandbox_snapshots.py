@@ -55,7 +55,7 @@ class AsyncSandboxSnapshots(AsyncSandboxBase):
                 day. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
-                sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
+                sandbox. Default: if there are any, and `SandboxInfo.can_save_memory` is true.
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.

@@ -180,7 +180,7 @@ class Sandbox(HintsMixin):
         Args:
             to_disk: Checkpoint the processes to disk, so that the sandbox uses no memory and no
                 capacity of a node. Its state is then SAVED, and it wakes at the next command or
-                file call, on any node. It needs the runtime "vm"; see
+                file call, on any node. It needs the runtime "gvisor" or "vm"; see
                 `SandboxInfo.can_save_memory`.
         """
         run(self._async.pause(to_disk=to_disk))
@@ -507,7 +507,7 @@ class Sandbox(HintsMixin):
                 day. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
-                sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
+                sandbox. Default: if there are any, and `SandboxInfo.can_save_memory` is true.
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.

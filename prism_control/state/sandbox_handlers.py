@@ -384,9 +384,9 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
         return wrong_state(row, "paused")
     if not row.memory_format:
         text = (
-            f"the programs of sandbox {row.name!r} cannot be saved: that needs the runtime vm, no "
-            "volumes, and an --image other than the default, host. Pause it without --to-disk, or "
-            "stop it"
+            f"the programs of sandbox {row.name!r} cannot be saved: that needs the runtime gvisor "
+            "or vm, no volumes, and an --image other than the default, host. With gvisor, it needs "
+            "no tmpfs, and a current release for a network. Pause it without --to-disk, or stop it"
         )
         return Refused(RefusalKind.WRONG_STATE, text, "to_disk")
     if (refused := _check_saved_quota(tables, row, is_saved=True)) is not None:

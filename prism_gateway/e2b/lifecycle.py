@@ -21,6 +21,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
 from prism_client.aio.operations import files, sandboxes, waking
+from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.operations.regions import RegionWatch, set_region
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.watching import condition_of, is_moving, list_and_watch
@@ -180,11 +181,10 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
             await _protect_files(connection, sandbox)
         is_requested = True
         if keeps_memory:
-            transition = await sandboxes.pause(reference, to_disk=to_disk)
+            to_disk = await _pause_with_memory(reference, to_disk=to_disk)
         else:
             # Without its memory, a paused sandbox is a stopped one: only its files remain.
-            transition = await sandboxes.stop(reference)
-        await transition.wait()
+            await (await sandboxes.stop(reference)).wait()
     except PrismError as error:
         has_failed = not is_requested or has_trait(error.reason, "no_pause")
         if has_failed and not pauses_at_timeout:
@@ -204,6 +204,18 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
             # Only its own kernel can read the disk of a paused virtual machine.
             if error.reason != "WRONG_STATE":
                 raise
+
+
+async def _pause_with_memory(reference: SandboxRef, *, to_disk: bool) -> bool:
+    """Pause a sandbox, and return whether it is saved. One that cannot be saved is frozen."""
+    try:
+        await (await sandboxes.pause(reference, to_disk=to_disk)).wait()
+    except PrismError as error:
+        if not to_disk or (await sandboxes.get(reference)).reason != "PAUSE_FAILED":
+            raise
+        logger.info("sandbox %s stays in memory: %s", reference.id, error.message)
+        return await _pause_with_memory(reference, to_disk=False)
+    return to_disk
 
 
 async def _protect_files(connection: Connection, sandbox: pb.Sandbox) -> None:

@@ -1,4 +1,4 @@
-"""Clusters whose nodes have only one runtime, which saves memory, and a program that shows lost memory."""
+"""Clusters with only one runtime, which saves memory, and a program that shows lost memory."""
 
 import asyncio
 import base64

@@ -17,6 +17,7 @@ from tests.integration.saved_machines import (
     TEMPLATE,
     WAIT_S,
     counting,
+    each_runtime,
     run_machines,
     wait_for_state,
 )
@@ -25,6 +26,9 @@ from tests.rigs.cluster import Cluster, fake_agent
 from tests.rigs.gateway import run_gateway
 from tests.rigs.programs import prismctl
 from tests.rigs.waiting import until_result
+
+#: A limit of each runtime that is fixed at the start: a lower value, and the value of the test.
+FIXED_LIMITS = {"vm": ("memory", "128Mi", "256Mi"), "gvisor": ("processes", 100, 4096)}
 
 
 async def test_a_call_wakes_a_saved_sandbox_through_any_control_node(tmp_path: Path) -> None:
@@ -52,22 +56,23 @@ async def test_a_call_wakes_a_saved_sandbox_through_any_control_node(tmp_path: P
             assert (await sandbox.info()).state == "READY"
 
 
-@needs.time_for_vms
+@each_runtime
 async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost_node(
-    tmp_path: Path,
+    tmp_path: Path, runtime: str
 ) -> None:
-    async with run_machines(tmp_path, "one", "two") as cluster:
+    async with run_machines(tmp_path, "one", "two", runtime=runtime) as cluster:
         cluster.run("node cordon two")
         sandbox = await cluster.prism.create(IMAGE, priority="batch", memory="256Mi")
         cluster.run("node uncordon two")
         async with counting(sandbox) as counts_on:
             await counts_on("one")
 
-            # It keeps its memory until it boots again, so it could not wake with a lower limit.
-            await sandbox.update(memory="128Mi")
+            # It keeps this limit until it boots again, so it could not wake with a lower one.
+            name, low, high = FIXED_LIMITS[runtime]
+            await sandbox.update(**{name: low})
             with pytest.raises(PrismError, match="limit was lowered"):
                 await sandbox.pause(to_disk=True)
-            await sandbox.update(memory="256Mi")
+            await sandbox.update(**{name: high})
             await sandbox.pause(to_disk=True)
             assert not cluster.control.call("GetNode", node="one").allocated.memory_bytes
             assert not cluster.agents["one"].supervised(sandbox.id)
@@ -129,9 +134,11 @@ async def test_a_machine_goes_on_before_its_data_has_arrived_and_moves_with_its_
         assert before != after == (await copy.exec(show, check=True)).stdout
 
 
-@needs.time_for_vms
-async def test_pauses_forks_and_templates_of_e2b_keep_the_programs(tmp_path: Path) -> None:
-    async with run_machines(tmp_path, "one", slots=3) as cluster:
+@each_runtime
+async def test_pauses_forks_and_templates_of_e2b_keep_the_programs(
+    tmp_path: Path, runtime: str
+) -> None:
+    async with run_machines(tmp_path, "one", slots=3, runtime=runtime) as cluster:
         with run_gateway(cluster.control.api) as gateway:
 
             async def create() -> AsyncSandbox:

@@ -6,10 +6,13 @@ import shutil
 from pathlib import Path
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncExec
+from prism_contract.limits import GIB
 from tests import needs
 from tests.integration.saved_machines import WAIT_S, run_machines, wait_for_state
+from tests.rigs.agent.private_networks import member
 from tests.rigs.image_builder import DEBIAN_PATH, ImageLayout, cached, install_debian
 
 _TRIPS = int(os.environ.get("PRISM_TEST_TRIPS") or 4)
@@ -35,27 +38,28 @@ async def wait_for_check(checker: AsyncExec, number: int) -> None:
 
 @needs.time_for_vms
 @pytest.mark.parametrize(
-    ("runtime", "network"),
+    ("runtime", "has_network"),
     [
-        ("vm", "none"),
-        pytest.param("gvisor", "none", marks=[needs.current_gvisor.mark]),
-        pytest.param("gvisor", "egress", marks=[needs.current_gvisor.mark, needs.networks.mark]),
+        ("vm", False),
+        pytest.param("gvisor", False, marks=[needs.current_gvisor.mark]),
+        pytest.param("gvisor", True, marks=[needs.current_gvisor.mark, needs.networks.mark]),
     ],
 )
 @pytest.mark.timeout(2400 + 120 * _TRIPS)
 async def test_postgres_jupyter_node_gunicorn_and_tmux_keep_their_data(
-    tmp_path: Path, runtime: str, network: str
+    tmp_path: Path, runtime: str, has_network: bool
 ) -> None:
     """Of ten trips, one is a fork, one a drain, and the others are pauses to disk."""
     archive = shutil.make_archive(str(tmp_path / "all"), "tar", cached("programs-1", write_image))
     async with run_machines(tmp_path, "one", "two", slots=2, runtime=runtime) as cluster:
-        cluster.run(f"image import {archive} programs:1")
-        env = {
-            "SOCKETS": "/dev/shm" if runtime == "gvisor" else "/run/postgresql",
-            "RECONNECTS": "" if network == "none" else "yes",
-        }
-        options = {"memory": "1Gi", "disk": "1Gi", "network": network, "env": env}
-        sandbox = await cluster.prism.create("programs:1", **options)
+        cluster.run(f"image import {archive} programs:1 --node one")
+        spec = member("net", "own") if has_network else pb.SandboxSpec()
+        spec.image = "programs:1"
+        spec.limits.memory_bytes = spec.limits.disk_bytes = GIB
+        spec.env["SOCKETS"] = "/dev/shm" if runtime == "gvisor" else "/run/postgresql"
+        spec.env["RECONNECTS"] = "yes" if has_network else ""
+        sandbox = await cluster.prism.connect(cluster.control.call("CreateSandbox", spec=spec).id)
+        await wait_for_state(sandbox, "READY", "one")
         await sandbox.exec("install -d -o postgres /run/postgresql", check=True)
         program = Path(__file__).with_name("saved_programs.py").read_text()
         checker = await sandbox.start_exec(["python3", "-c", program], stdin=True, user="postgres")

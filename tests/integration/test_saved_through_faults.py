@@ -1,4 +1,4 @@
-"""The rows about virtual machines in docs/failure-contract.md. Only `make vm` runs this."""
+"""Saved memory in docs/failure-contract.md. Only `make vm` runs this with virtual machines."""
 
 import asyncio
 import signal
@@ -10,14 +10,13 @@ from tests.integration.saved_machines import (
     WAIT_S,
     add_nodes,
     counting,
+    each_runtime,
     run_machines,
     wait_for_state,
 )
 from tests.rigs.agent.vm import find_qemu
 from tests.rigs.fakes.object_store import run_object_store
 from tests.rigs.waiting import until_result
-
-pytestmark = needs.time_for_vms
 
 #: Lets an agent die in a save, before or after the write that makes the saved machine valid.
 DIES = """
@@ -31,6 +30,7 @@ saving.write_header = write_header
 """
 
 
+@needs.time_for_vms
 async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_path: Path) -> None:
     async with run_machines(tmp_path, "one") as cluster:
         sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
@@ -44,6 +44,7 @@ async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_pa
         assert await sandbox.files.read("/file") == "kept\n"
 
 
+@needs.time_for_vms
 async def test_a_pause_to_disk_is_finished_after_its_agent_was_killed(tmp_path: Path) -> None:
     async with run_machines(tmp_path, "one") as cluster:
         agent = cluster.agents["one"]
@@ -68,12 +69,13 @@ async def test_a_pause_to_disk_is_finished_after_its_agent_was_killed(tmp_path: 
                 await counts_on("one")
 
 
+@each_runtime
 async def test_a_saved_machine_survives_the_loss_of_all_nodes_in_the_object_store(
-    tmp_path: Path,
+    tmp_path: Path, runtime: str
 ) -> None:
     with run_object_store() as store:
         flag = f"--object-store={store.url}"
-        async with run_machines(tmp_path, "one", flags=(flag,)) as cluster:
+        async with run_machines(tmp_path, "one", flags=(flag,), runtime=runtime) as cluster:
             sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
             # The word is only in the memory of the guest.
             word = "cat /proc/sys/kernel/random/uuid | tee /dev/shm/word"
@@ -88,7 +90,7 @@ async def test_a_saved_machine_survives_the_loss_of_all_nodes_in_the_object_stor
             cluster.run("node rm one --force")
             await wait_for_state(sandbox, "SAVED", "")
 
-            await add_nodes(cluster, flag, names=["new"])
+            await add_nodes(cluster, flag, names=["new"], runtime=runtime)
             found = await sandbox.exec("touch /go; cat /file /dev/shm/word", check=True)
             assert found.stdout == f"kept\n{word}"
             assert (await (await sandbox.attach(program.id)).wait()).exit_code == 7

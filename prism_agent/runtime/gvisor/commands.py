@@ -84,7 +84,8 @@ class RunscCommands:
     def resume(self, on_part: Callable[[], None]) -> str | None:
         """Undo `pause`, if it has happened. Returns like `checkpoint`."""
         output = self._run(["resume"], on_part)
-        return None if output is None or "container is not paused" in output else output
+        # runsc says this only if its state is not "paused".
+        return None if output is None or "cannot resume container" in output else output
 
     def _run(self, arguments: list[str], on_part: Callable[[], None]) -> str | None:
         with self._log.open("a+b", buffering=0) as log:

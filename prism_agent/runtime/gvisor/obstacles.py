@@ -35,7 +35,7 @@ def check_sockets(listing: str) -> None:
     }
     users = {program: paths[file] for program, file in _open_files(listing) if file in paths}
     if users:
-        named = [f"{program!r} ({shorten(path)!r})" for program, path in users.items()]
+        named = [f"{program!r} ({shorten(path)})" for program, path in users.items()]
         cause = f"a Unix socket on its disk is open in {', '.join(named[:_NAMED_MAX])}"
         raise _refusal(f"{cause}. Sockets in /dev/shm can be saved")
 
@@ -46,7 +46,7 @@ def check_removed(sizes: Mapping[bytes, int], memory_bytes: int, listing: str) -
         path = os.fsdecode(max(sizes, key=sizes.__getitem__))
         raise _refusal(
             f"its removed files have more than {bytes_max // MIB} MiB, and the largest one, "
-            f"{shorten(path)!r}, is in use by {_users(path, listing)}"
+            f"{shorten(path)}, is in use by {_users(path, listing)}"
         )
 
 
@@ -57,7 +57,7 @@ def explain_failure(output: str, listing: str) -> OSError:
         code = errno.ENOSPC if "no space left" in reason else errno.EIO
         return OSError(code, f"gVisor cannot save the sandbox: {reason[:500]!r}")
     path = found[1].removesuffix(" (deleted)")
-    cause = f"{shorten(path)!r} was removed or replaced, and is in use by {_users(path, listing)}"
+    cause = f"{shorten(path)} was removed or replaced, and is in use by {_users(path, listing)}"
     if "deleted and invalidated dentries can't be restored" in output:
         cause += f" (gVisor {RECOMMENDED} can save a file that a program has removed)"
     return _refusal(cause)

@@ -198,6 +198,23 @@ async def find_memory_files(
     return found
 
 
+async def has_only_files(handle: SandboxHandle, runtimes: Mapping[str, Runtime]) -> bool:
+    """Return whether a running sandbox has no program and no object in memory. False if unknown.
+
+    A start command that only keeps the sandbox alive does not count, because each start runs it.
+    """
+    if handle.record.phase is not Phase.READY:
+        return False
+    processes, objects, is_complete = await _list_processes(handle.execs)
+    sessions = handle.record.start_sessions
+    has_programs = any(
+        not (it.session in sessions and only_keeps_alive(it.argv)) for it in processes
+    )
+    if has_programs or objects or not is_complete:
+        return False
+    return await _list_shared_memory(handle, runtimes) == []
+
+
 async def update_losses(handle: SandboxHandle, runtimes: Mapping[str, Runtime]) -> None:
     """List what the end of a sandbox's processes would lose. The sandbox must not be frozen."""
     await _update_orphans(handle)

@@ -1,6 +1,7 @@
 """Creates or deletes many sandboxes with a few batch calls, which run concurrently."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Generic, TypeAlias, TypeVar
@@ -27,6 +28,8 @@ from prism_contract.repeats import with_request_id
 from prism_contract.rpc.status import RemoteError
 
 Request = TypeVar("Request", pb.CreateSandboxRequest, pb.DeleteSandboxRequest)
+logger = logging.getLogger(__name__)
+
 #: Sends several requests with one call and returns a result for each.
 SendChunk: TypeAlias = Callable[[Sequence[Request]], Awaitable[Sequence[pb.ItemResult]]]
 
@@ -233,6 +236,7 @@ def fork_sandbox(
     *,
     only_disk: bool = False,
     memory: bool | None = None,
+    warn: Callable[[str], None] = logger.warning,
 ) -> Batch[pb.CreateSandboxRequest]:
     """Return a batch that forks a sandbox. It is one call, which creates all forks or none.
 
@@ -244,6 +248,7 @@ def fork_sandbox(
         count: The number of forks, at least 1.
         only_disk: Copy only the disk, not the settings of the source sandbox.
         memory: Copy the running processes into each fork. None means: if that is possible.
+        warn: Gets the reason if the runtime can save processes, but not those of this sandbox.
 
     Raises:
         InvalidArgumentError: The count or an option is not possible for forks.
@@ -268,6 +273,8 @@ def fork_sandbox(
     async def send(_: Sequence[pb.CreateSandboxRequest]) -> Sequence[pb.ItemResult]:
         timeout_s = copy_timeout_s(connection)
         answer = await connection.call(lambda stubs: stubs.sandboxes.ForkSandbox, fork, timeout_s)
+        if answer.why_no_memory:
+            warn(f"the forks have started without the running programs: {answer.why_no_memory}")
         return [pb.ItemResult(sandbox=each) for each in answer.sandboxes]
 
     each = pb.CreateSandboxRequest(wait_for_node=request.wait_for_node)

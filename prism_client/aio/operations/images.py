@@ -1,5 +1,6 @@
 """The images and the snapshots on the nodes of a cluster."""
 
+import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import IO, Final
 
@@ -21,6 +22,8 @@ from prism_contract.reasons import has_trait
 from prism_contract.rpc.status import RemoteError
 from prism_contract.specs import inherit
 from prism_contract.threads import run_in_thread, start_in_thread
+
+logger = logging.getLogger(__name__)
 
 #: Limit for calls that transfer a whole image.
 _TRANSFER_TIMEOUT_S: Final = 6 * 3600.0
@@ -230,8 +233,12 @@ async def create_snapshot(
     memory: bool | None = None,
     ttl: float | str | None = None,
     labels: Mapping[str, str] | None = None,
+    warn: Callable[[str], None] = logger.warning,
 ) -> snapshot_pb2.Snapshot:
-    """Save a sandbox, as `AsyncSandbox.snapshot` describes it. A user can give the `request_id`."""
+    """Save a sandbox, as `AsyncSandbox.snapshot` describes it. A user can give the `request_id`.
+
+    `warn` gets the reason if the runtime can save processes, but not those of this sandbox.
+    """
     request = snapshot_pb2.CreateSnapshotRequest(
         sandbox=sandbox.id,
         name=check_text("name", name),
@@ -242,7 +249,10 @@ async def create_snapshot(
         labels=check_texts("labels", labels),
     )
     with sandbox.checking_recoveries():
-        return await save_snapshot(sandbox.connection, request)
+        saved = await save_snapshot(sandbox.connection, request)
+    if saved.why_no_memory:
+        warn(f"the running programs are not in the snapshot: {saved.why_no_memory}")
+    return saved
 
 
 async def restore_sandbox(sandbox: SandboxRef, snapshot: str) -> sandbox_pb2.Sandbox:

@@ -84,6 +84,7 @@ class ForkHandler:
         """Create all forks or none. A retried request returns the forks of its first attempt."""
         machine = await latest_machine(self._api, context)
         earlier_answer = machine.answer_to(_request_id(request, 1), current_project())
+        response = pb.ForkSandboxResponse()
         if isinstance(earlier_answer, Ok):
             # The state machine compares the requests, and creates nothing. It uses these ids and
             # names only if the request ids expire before the command is applied.
@@ -95,13 +96,13 @@ class ForkHandler:
             size = COMMAND_BYTES * len(members) + spec_bytes(command.spec)
             rows = _forks_of(await commit(self._api, command, size))
         else:
-            create = partial(self._create, request, context)
+            create = partial(self._create, request, response, context)
             rows = await use_disk(self._api, context, request.sandbox, create)
         deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
         await protect_creates(self._api, rows, deadline_s)
         # Usually the same log entry has placed the sandboxes too, so their rows have changed.
         latest = (self._api.machine().sandbox_by_id(row.id) or row for row in rows)
-        response = pb.ForkSandboxResponse(sandboxes=map(sandbox_proto, latest))
+        response.sandboxes.extend(map(sandbox_proto, latest))
         if response.ByteSize() > _SPECS_BYTES_MAX:
             # The refusals of nodes can add more than a kilobyte to each fork that waits.
             for sandbox in response.sandboxes:
@@ -109,7 +110,11 @@ class ForkHandler:
         return response
 
     async def _create(
-        self, request: pb.ForkSandboxRequest, context: Context, original: SandboxRow
+        self,
+        request: pb.ForkSandboxRequest,
+        response: pb.ForkSandboxResponse,
+        context: Context,
+        original: SandboxRow,
     ) -> Sequence[SandboxRow]:
         api = self._api
         # Each attempt has its own snapshot. The forks show its name as their image, so users can
@@ -137,6 +142,7 @@ class ForkHandler:
             saved, save = await save_disk(
                 api, lease, original, snapshot_request, time_left_s(context)
             )
+            response.why_no_memory = saved.why_no_memory
             # `only_disk` inherits no limit, but a disk cannot shrink.
             has_grown = saved.disk_bytes > creates[0].spec.disk_bytes
             if has_grown and not request.spec.limits.disk_bytes:

@@ -1,5 +1,7 @@
 """Lets a node save the disk of a sandbox, for a snapshot or for forks."""
 
+from typing import Final
+
 from msgspec.structs import replace
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
@@ -12,11 +14,14 @@ from prism_control.calls.agent_calls import call_agent, call_options
 from prism_control.calls.context import ApiContext
 from prism_control.data import records
 from prism_control.data.snapshots.messages import snapshots_of
-from prism_control.encoding.rows import assignment_proto
+from prism_control.encoding.rows import assignment_proto, sanitize_agent_text
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
 from prism_control.state.objects import FinishSave
 from prism_daemon_base.objects import known_as, object_reference
+
+#: Limit for a node's reason why a snapshot has no memory.
+_WHY_LENGTH_MAX: Final = 200
 
 
 async def save_disk(
@@ -52,10 +57,12 @@ async def save_disk(
         snapshot = await call_agent(call, node.name)
     if snapshot.name != agent_request.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
+    snapshot.why_no_memory = sanitize_agent_text(snapshot.why_no_memory, _WHY_LENGTH_MAX)
     if request.require_memory and not snapshot.memory_format:
+        why = snapshot.why_no_memory or "it must run, with the runtime gvisor or vm"
         raise WrongStateError(
-            f"the programs of sandbox {sandbox.name} cannot be saved. That needs a running virtual "
-            "machine with an image and without volumes; leave out with_memory to save only files"
+            f"the programs of sandbox {sandbox.name} cannot be saved: {why}. Leave out with_memory "
+            "to save only files"
         )
 
     # The node is not trusted, so the leader overwrites the id, the kind and the origin.

@@ -68,7 +68,7 @@ class Snapshots:
         memory = get_flag(fields, "memory")
         if memory and not sandbox.can_save_memory:
             raise InvalidArgumentError(
-                'memory: only virtual machines keep their programs; use mode="filesystem"',
+                'memory: the programs of this sandbox cannot be saved; use mode="filesystem"',
                 field="memory",
             )
         saved = await create_snapshot(

@@ -417,6 +417,9 @@ class Agent(Process):
                 SourceDisk(disk, None, stop, False, sandbox.saved, sandbox.disk_key),
             )
 
+    async def needs_memory(self, _sandbox_id: str) -> bool:
+        return True
+
     async def find_programs(self, _sandbox_id: str) -> list[str]:
         return []
 

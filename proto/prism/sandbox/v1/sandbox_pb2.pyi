@@ -2177,6 +2177,11 @@ class ForkSandboxResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SANDBOXES_FIELD_NUMBER: _builtins.int
+    WHY_NO_MEMORY_FIELD_NUMBER: _builtins.int
+    why_no_memory: _builtins.str
+    """Why the forks lack the running programs, although the runtime can save memory. Empty in the
+    response to a retry.
+    """
     @_builtins.property
     def sandboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sandbox]:
         """The forks, in the order of their numbers. They may still be starting. If the response would be
@@ -2187,10 +2192,11 @@ class ForkSandboxResponse(_message.Message):
         self,
         *,
         sandboxes: _abc.Iterable[Global___Sandbox] | None = ...,
+        why_no_memory: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandboxes", b"sandboxes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandboxes", b"sandboxes", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
