@@ -42,6 +42,8 @@ STAGES = [
     ("saving.sync_directory", "True"),
     ("saving.sync_directory", "(arguments[0] / 'disk.machine').exists()"),
 ]
+#: Listens on the Unix socket to which /dev/log leads.
+SYSLOG = "echo $$ >/pid; exec busybox syslogd -n -O /log"
 #: The stages that only a snapshot has.
 SNAPSHOT_STAGES = [
     ("hold.Hold.end", "True"),
@@ -108,17 +110,17 @@ async def test_a_sandbox_that_cannot_be_saved_goes_on_and_the_error_names_the_pr
 ) -> None:
     sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
     async with counting(sandbox) as counts_on:
-        await start(sandbox, "exec busybox syslogd -n -O /log", "[ -S /dev/log ]")
+        await start(sandbox, SYSLOG, "[ -S /dev/log ]")
         await sandbox.snapshot()  # a socket in memory
-        await sandbox.exec("killall busybox; rm /dev/log; ln -s /log.sock /dev/log", check=True)
-        await start(sandbox, "exec busybox syslogd -n -O /log", "[ -S /log.sock ]")
+        await sandbox.exec("kill -9 $(cat /pid); rm /dev/log; ln -s /log.sock /dev/log", check=True)
+        await start(sandbox, SYSLOG, "[ -S /log.sock ]")
         for save in (sandbox.snapshot, sandbox.fork, lambda: sandbox.pause(to_disk=True)):
             with pytest.raises(PrismError, match=r"Unix socket .* 'busybox' \('/log.sock'\)"):
                 await save()
             await counts_on("one")
         (fork,) = await sandbox.fork(with_memory=False)
         await fork.delete()
-        await sandbox.exec("killall busybox; rm /log.sock", check=True)
+        await sandbox.exec("kill -9 $(cat /pid); rm /log.sock", check=True)
 
         # The resume would fail, or the program would get another file.
         await start(sandbox, "exec sleep 1d 3>/open", "pidof sleep && [ -e /open ]")
