@@ -196,7 +196,8 @@ class Moves:
                     raise WrongStateError(f"the image of sandbox {record.wanted.name} was removed")
                 images[key] = image
                 for blob_field, path_of in _FILES_BESIDE_DISK.items():
-                    if path_of(disks[key]).exists():
+                    is_needed = record.has_memory or path_of is map_of
+                    if is_needed and path_of(disks[key]).exists():
                         blob = await move.run(index_disk, path_of(disks[key]), move.stop)
                         move.offered[blob.id] = blob
                         setattr(offer.disks[key], blob_field, blob.id)

@@ -172,6 +172,11 @@ class SandboxHandle:
         if self.execs_or_none is not None:
             self.execs_or_none.detach()
 
+    @property
+    def wants_memory(self) -> bool:
+        """Whether it continues the programs in its snapshot, which may be its own saved ones."""
+        return self.record.wanted.resumes or not self.spec.without_memory
+
     def stop_monitoring(self) -> None:
         """Cancel the task that waits for the end of the sandbox."""
         if self.monitor_task is not None:

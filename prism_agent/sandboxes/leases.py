@@ -131,7 +131,8 @@ class Leases:
         """Return how long a sandbox may run without its agent; None means that it has no lease."""
         if not record.wanted.reschedules or self._until_s is None:
             return None
-        if record.sandbox_id in self._suspended:
+        # A paused sandbox runs nothing. But it can get a new connection, after a snapshot.
+        if record.sandbox_id in self._suspended or record.phase is Phase.PAUSED:
             return None
         # The grace time lets the agent freeze the sandbox first.
         left_s = self._until_s - time.monotonic() + limits.LEASE_GRACE_S

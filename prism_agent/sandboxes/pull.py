@@ -125,7 +125,7 @@ class PullHandler:
                             pulled = pulled.for_machine()
                             fills_disk = True
                             await self._images.complete(pulled, record)
-                    if not handle.spec.without_memory:
+                    if handle.wants_memory:
                         pulled = pulled.with_memory()
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)

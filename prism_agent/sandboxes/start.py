@@ -151,6 +151,8 @@ class StartHandler:
             if is_copy and not await self._copy_disk(handle, image, disk):
                 return False
             if await _check_memory(handle, disk):
+                if Capability.MEMORY not in runtime.capabilities:
+                    raise StartError(f"runtime {runtime.name} cannot resume its saved programs")
                 # The runtime writes the record before it marks the saved memory as used.
                 record.resuming_epoch = record.epoch
                 at_end.callback(self._schedule_slot_release(record.sandbox_id).cancel)
@@ -222,7 +224,7 @@ class StartHandler:
         check_disk_limit(image, handle.spec)
         if not handle.record.wanted.is_recovering:  # the loss of a node must not cost the files
             check_files_fit(image, handle.spec)
-        if not handle.spec.without_memory:
+        if handle.wants_memory:
             image = image.with_memory()
         if not image.make_disk:
             return True

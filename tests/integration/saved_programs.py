@@ -72,7 +72,8 @@ def web(port: int):
 
 
 def postgres():
-    sh("pg_ctlcluster $(pg_lsclusters -h | cut -d' ' -f1,2) start -o \"-k $SOCKETS\" -- -t 900")
+    sh("pg_conftool set unix_socket_directories $SOCKETS")
+    sh("pg_ctlcluster $(pg_lsclusters -h | cut -d' ' -f1,2) start -- -t 900")
     # A small scale: `g` would insert 100,000 rows.
     sh("pgbench -q -i -I dtp 2>/dev/null")
     psql = subprocess.Popen(

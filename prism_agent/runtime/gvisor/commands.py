@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from prism_agent.storage.file_remover import remove_tree
-
 CONTAINER: Final = "sandbox"
 #: The user of the sandbox cannot reach the directory by its path.
 _HERE: Final = "/proc/self/cwd"
@@ -53,11 +51,6 @@ class RunscCommands:
         os.link(control, self.directory / control.name)
         for path in (self.directory / source.name, self.directory / control.name, self.directory):
             os.chown(path, self.uid, self.uid)
-
-    def remove(self) -> None:
-        """Remove the directory and the log, if they exist."""
-        remove_tree(self.directory)
-        self._log.unlink(missing_ok=True)
 
     @property
     def _log(self) -> Path:

@@ -26,6 +26,8 @@ from prism_contract.limits import MIB
 #: change of this layout, of the bundle's mounts, or of `guest/supervisor/src/hold.h`.
 FORMAT: Final = 1
 PAGES: Final = "pages.img"
+#: The name of a saved machine in the sandbox's directory while runsc loads it.
+USED: Final = "resuming"
 #: The name of the supervisor in a bundle.
 SUPERVISOR: Final = "supervisor"
 _SMALL_FILES: Final = ("pages_meta.img", "checkpoint.img")
@@ -41,10 +43,17 @@ class Layout(msgspec.Struct, frozen=True):
     sizes: tuple[_Size, _Size, _Size, _Size]
     #: The process limit with which the sandbox's kernel has started.
     processes_max: Annotated[int, msgspec.Meta(ge=1)]
+    #: How long the sandbox was frozen before the save. Timeouts of execs do not count that.
+    paused_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 
 
 def pack(
-    checkpoint: Path, bundle: Path, machine: SavedMachine, processes_max: int, file: int
+    checkpoint: Path,
+    bundle: Path,
+    machine: SavedMachine,
+    file: int,
+    processes_max: int,
+    paused_s: float,
 ) -> SavedMachine:
     """Append the small files to the pages of a checkpoint, and write the `Layout` to `file`."""
     parts = [*(checkpoint / name for name in _SMALL_FILES), bundle / SUPERVISOR]
@@ -57,7 +66,8 @@ def pack(
             sizes.append(size)
         memory_bytes = -(-sum(sizes) // MIB) * MIB
         pages.truncate(memory_bytes)
-    state = msgspec.json.encode(Layout((sizes[0], sizes[1], sizes[2], sizes[3]), processes_max))
+    layout = Layout((sizes[0], sizes[1], sizes[2], sizes[3]), processes_max, paused_s)
+    state = msgspec.json.encode(layout)
     machine = replace(machine, memory_bytes=memory_bytes, state_bytes=len(state))
     if os.pwrite(file, state, machine.state_offset) != len(state):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -19,6 +19,7 @@ from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.gvisor import image, release
 from prism_agent.runtime.gvisor.bundle import BundleSettings
 from prism_agent.runtime.gvisor.hold import End, Hold
+from prism_agent.runtime.gvisor.saving import remove_leftovers
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory
 from prism_agent.runtime.saved_execs import read_execs
 from prism_agent.runtime.saved_guests import USES_NODE_FILES, cannot_resume, check_resumable
@@ -26,8 +27,6 @@ from prism_agent.storage.record import Record
 from prism_contract.limits import MIB
 from prism_daemon_base.files import sync_directory
 
-#: The name of a saved machine while runsc loads it.
-_USED: Final = "resuming"
 #: The rate of loading memory that the timeout of a resume assumes.
 _BYTES_PER_S: Final = 16 * MIB
 
@@ -124,20 +123,15 @@ class Resume:
             part = file.fileno(), saved.execs_offset, saved.execs_bytes
             for entry, _ in read_execs(directory / "execs", *part, hold.rings):
                 hold.add_exec(entry)
-        hold.end(End.COPIED if self.is_copy else End.RESUMED, hostname=hostname)
+        hold.end(End.COPIED if self.is_copy else End.RESUMED, self.layout.paused_s, hostname)
 
     def use_up(self) -> None:
         """Make sure that the saved sandbox starts only once. Its programs run when it is loaded."""
-        self.source.rename(self.disk.with_name(_USED))
+        self.source.rename(self.disk.with_name(image.USED))
         sync_directory(self.disk.parent)
 
     def finish(self, shared: SharedDirectory, exit_code: int | None) -> None:
         """Remove the saved memory, or keep it if runsc has failed before any program has run."""
-        directory = self.disk.parent
-        for name in image.FILES:
-            (directory / "bundle" / name).unlink()
         if exit_code is not None and exit_code > 0 and not Hold(shared).has_ended():
-            (directory / _USED).rename(self.source)
-        else:
-            (directory / _USED).unlink()
-            pages_of(self.disk).unlink()
+            self.disk.with_name(image.USED).rename(self.source)
+        remove_leftovers(self.disk.parent)

@@ -53,7 +53,7 @@ from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
 from prism_agent.runtime.limits import limits_with_defaults, resize_files
 from prism_agent.runtime.process_guest import used_disk_bytes
 from prism_agent.runtime.runtime_state import RuntimeState
-from prism_agent.runtime.saved_guests import describe_processor
+from prism_agent.runtime.saved_guests import UNFINISHED, describe_processor
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
@@ -270,7 +270,7 @@ class GvisorRuntime(CgroupRuntime):
         if self._cgroups is not None:
             self._cgroups.create(runtime_state.cgroup, _cgroup_limits(limits, self._runsc))
         self._create_shared_directory(record, limits)
-        remove_leftovers(directory, keeps_pages=resume is not None)
+        remove_leftovers(directory)
         for name in ("bundle", "runsc"):
             remove_tree(directory / name, ignore_errors=True)
             (directory / name).mkdir(mode=0o700)
@@ -458,7 +458,8 @@ class GvisorRuntime(CgroupRuntime):
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
         directory = self._journal.directory(record.sandbox_id)
         arguments = gvisor_bundle.arguments_in(directory / "bundle")
-        self._set_cgroup_limits(record, limits)
+        if not (directory / UNFINISHED).exists():  # else the end of the save sets them
+            self._set_cgroup_limits(record, limits)
         RuntimeState(record).memory_bytes = limits.memory_bytes
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
@@ -499,9 +500,17 @@ class GvisorRuntime(CgroupRuntime):
             if during_save:
                 raise
             logger.warning("cannot lower the limits after a save", extra={"error": str(error)})
+            # Version 1 of cgroups refuses a limit at which version 2 kills the sandbox.
+            cgroup = RuntimeState(record).cgroup
+            if self._cgroups and self._cgroups.needed_memory(cgroup) > limits.memory_bytes:
+                self._cgroups.kill(cgroup)
         return processes_max
 
     # ── kill and delete ──
+
+    def _kill(self, record: Record, *, remove: bool) -> None:
+        super()._kill(record, remove=remove)
+        remove_leftovers(self._journal.directory(record.sandbox_id))
 
     def _kill_without_cgroup(self, record: Record) -> None:
         if RuntimeState(record).cgroup and record.boot_id == boot_id():

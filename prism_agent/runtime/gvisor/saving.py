@@ -9,6 +9,7 @@ A save has these stages, and `finish_save` undoes them after any of them:
 """
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import logging
@@ -58,6 +59,7 @@ _RETRY_S: Final = 0.1
 _RECONNECT_S: Final = 1.0
 #: Time for the sandbox's kernel to close the files of a checkpoint.
 _CLOSE_S: Final = 10.0
+_SYNC_FILE_RANGE_WRITE: Final = 2
 _DELETED: Final = b" (deleted)"
 
 
@@ -127,10 +129,15 @@ class GvisorMemory:
         """Save the sandbox beside its disk, and end it."""
         disk = self.directory / DISK
         draft = self.directory / _DRAFT
+
+        def write_ahead() -> None:
+            on_part()
+            _begin_writing(self.directory / _CHECKPOINT / image.PAGES)
+
         with contextlib.ExitStack() as stack:
             stack.callback(draft.unlink, missing_ok=True)
             file = stack.enter_context(draft.open("wb", buffering=0)).fileno()
-            checkpoint = stack.enter_context(self._checkpoint(file, on_part))
+            checkpoint = stack.enter_context(self._checkpoint(file, write_ahead))
             saved_machine.write_header(file, checkpoint.machine)
             os.fsync(file)
             sync_path(checkpoint.pages)
@@ -159,6 +166,7 @@ class GvisorMemory:
             stack.callback(self._clean_up)
             processes_max = self.set_save_limits(True)
             commands.prepare(self.directory / "runsc")
+            paused_s = self._paused_s()
             hold, entries = self._hold(held, self._checking(on_part))
             listing = hold.open_files()
             obstacles.check_sockets(listing)
@@ -169,9 +177,11 @@ class GvisorMemory:
                     raise obstacles.explain_failure(output, listing)
             self._check_closed()
             self._check_size()
+            if (commands.directory / image.PAGES).stat().st_size > self.runtime_state.memory_bytes:
+                raise OSError(errno.EFBIG, "it could not resume with its memory limit: raise that")
             bundle = self.directory / "bundle"
             machine = image.pack(
-                commands.directory, bundle, self._description(), processes_max, file
+                commands.directory, bundle, self._description(), file, processes_max, paused_s
             )
             size = write_execs(hold.rings, held_execs, file, machine.execs_offset)
             yield _Checkpoint(
@@ -190,7 +200,7 @@ class GvisorMemory:
         deadline_s = time.monotonic() + (0 if is_frozen else INPUT_WAIT_S)
         while True:
             hold = held.enter_context(contextlib.closing(Hold(self.channel.shared)))
-            held.callback(self._go_on, hold, End.RELEASED)
+            held.callback(self._go_on, hold, End.RELEASED, self._paused_s())
             hold.request(self._removed_files())
             if is_frozen:
                 self.cgroups.thaw(self.runtime_state.cgroup)
@@ -201,6 +211,10 @@ class GvisorMemory:
                     raise
             held.close()
             time.sleep(_RETRY_S)
+
+    def _paused_s(self) -> float:
+        frozen_ms = self.runtime_state.frozen_ms
+        return max(0.0, time.time() - frozen_ms / 1000) if frozen_ms else 0.0
 
     def _removed_files(self) -> dict[bytes, int]:
         """Return the sizes of the removed files that the sandbox's kernel has open, by path."""
@@ -253,7 +267,7 @@ class GvisorMemory:
                 raise OSError(errno.EIO, "gVisor does not close its checkpoint, and was killed")
             time.sleep(0.005)
 
-    def _go_on(self, hold: Hold, end: End) -> None:
+    def _go_on(self, hold: Hold, end: End, paused_s: float) -> None:
         """End a hold and the pause of runsc. A sandbox that cannot go on is killed."""
         runtime_state = self.runtime_state
         if saved_machine.find_saved(self.directory / DISK):  # it must not run twice
@@ -265,7 +279,7 @@ class GvisorMemory:
         try:
             self.cgroups.thaw(runtime_state.cgroup)
             self.channel.connected.clear()
-            hold.end(end, max(0.0, time.time() - frozen_ms / 1000) if frozen_ms else 0.0)
+            hold.end(end, paused_s)
             if commands.may_have_paused() and (output := commands.resume(self._checking())):
                 raise obstacles.explain_failure(output, "")
             hold.wait_until_listening(self._checking())
@@ -280,10 +294,9 @@ class GvisorMemory:
 
     def _clean_up(self) -> None:
         with contextlib.ExitStack() as stack:
-            # Remove the marker even after an error, or each later agent would wait again.
-            stack.callback((self.directory / UNFINISHED).unlink)
+            # The files go first, because their cache counts as memory of the sandbox.
             stack.callback(self.set_save_limits, False)
-            stack.callback(self._commands().remove)
+            stack.callback(remove_leftovers, self.directory)
             self._check_closed()
 
     def finish_save(self) -> None:
@@ -293,18 +306,21 @@ class GvisorMemory:
         """
         if (self.directory / UNFINISHED).exists():
             try:
-                self._go_on(Hold(self.channel.shared), End.ABANDONED)
+                self._go_on(Hold(self.channel.shared), End.ABANDONED, self._paused_s())
             finally:
                 self._clean_up()
 
 
-def remove_leftovers(directory: Path, *, keeps_pages: bool) -> None:
-    """Remove what an interrupted save or resume has left in the directory of a stopped sandbox."""
+def remove_leftovers(directory: Path) -> None:
+    """Remove what a save or a resume has left in the directory of a sandbox."""
+    disk = directory / DISK
     remove_tree(directory / _CHECKPOINT)
-    for name in (UNFINISHED, _DRAFT, f"{_CHECKPOINT}.log"):
+    in_bundle = (f"bundle/{name}" for name in image.FILES)
+    for name in (_DRAFT, f"{_CHECKPOINT}.log", image.USED, *in_bundle):
         (directory / name).unlink(missing_ok=True)
-    if not keeps_pages:
-        saved_machine.pages_of(directory / DISK).unlink(missing_ok=True)
+    if not (saved_machine.machine_of(disk).exists() or saved_machine.ticket_of(disk).exists()):
+        saved_machine.pages_of(disk).unlink(missing_ok=True)
+    (directory / UNFINISHED).unlink(missing_ok=True)
 
 
 def _is_open_for_writing(path: Path) -> bool:
@@ -316,6 +332,13 @@ def _is_open_for_writing(path: Path) -> bool:
         except OSError as error:  # other errors mean that the file system has no leases
             return error.errno == errno.EAGAIN
     return False
+
+
+def _begin_writing(path: Path) -> None:
+    """Let the disk work while gVisor writes. For 500 MB, the sync is then 0.15 s shorter."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+        whole = ctypes.c_int64(0), ctypes.c_int64(0)
+        libc.sync_file_range(file.fileno(), *whole, _SYNC_FILE_RANGE_WRITE)
 
 
 def _sync_files(disk: Path) -> None:

@@ -35,7 +35,7 @@ from prism_control.state.model import SandboxRow, is_placed
 from prism_control.state.nodes import NODE_LABEL, NodeRow
 from prism_control.state.results import Ok, Refused, Result
 from prism_control.state.specs import OnNodeLoss, Spec, pairs
-from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.capabilities import Capability, can_resume
 from prism_daemon_base.isolation import ISOLATIONS
 
 #: Approximate size of a command without a spec.
@@ -230,18 +230,21 @@ def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine
             help.
     """
     memory_format = sanitize_agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
-    if memory_format and spec.runtime not in ("", snapshot.spec.runtime):
-        runtimes = (each for node in machine.nodes() for each in node.runtimes)
-        capable = {each.name for each in runtimes if each.memory_format}
-        if spec.runtime not in capable and (
-            suggestion := snapshot.spec.runtime or min(capable, default="")
-        ):
-            raise InvalidArgumentError(
-                f"spec.runtime: the snapshot is of a machine, and cannot start in {spec.runtime}: "
-                f"use the runtime {names.shorten(suggestion)}",
-                field="spec.runtime",
-            )
-    return replace(spec, memory_format=memory_format) if memory_format else spec
+    if not memory_format:
+        return spec
+    runtimes = (each for node in machine.nodes() for each in node.runtimes)
+    capable = {each.name for each in runtimes if can_resume(each.memory_format, memory_format)}
+    needed = snapshot.spec.runtime or min(capable, default="")
+    if needed and spec.runtime not in ("", needed, *capable):
+        raise InvalidArgumentError(
+            f"spec.runtime: the snapshot has saved programs, and cannot start in {spec.runtime}: "
+            f"use the runtime {names.shorten(needed)}"
+            + ("" if snapshot.is_machine else ", or without_memory"),
+            field="spec.runtime",
+        )
+    # Any runtime could open the files, and the default of a node would then boot them.
+    runtime = spec.runtime or ("" if snapshot.is_machine else min(capable, default=""))
+    return replace(spec, memory_format=memory_format, runtime=runtime)
 
 
 def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:

@@ -35,8 +35,9 @@ from prism_control.data.histories.steps import (
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
-from prism_control.state.nodes import NodeRow
+from prism_control.state.nodes import NodeRow, offers
 from prism_control.state.objects import SavedRow
+from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.objects import STEP_SEPARATOR
 
 _SERVICE: Final = files_pb2.DESCRIPTOR.services_by_name["SnapshotFileService"]
@@ -214,7 +215,7 @@ def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
     needs_machine = any(snapshot_pb2.Snapshot.FromString(it).is_machine for it in snapshots)
 
     def rank(node: NodeRow) -> tuple[bool, int, bool]:
-        is_unable = needs_machine and not any(it.ready and it.memory_format for it in node.runtimes)
+        is_unable = needs_machine and not offers(node, Capability.PRIVILEGED)
         # The node of the first replica probably has its files in memory.
         lacking = (row for row, ids in zip(rows, holders, strict=True) if node.id not in ids)
         return is_unable, sum(1 + it.size_bytes for it in lacking), node.id != rows[0].node_id

@@ -228,7 +228,9 @@ static void go_on(uint64_t began_ns)
     fclose(go);
     unlink("go");
     uint64_t held_ns = now_ns(CLOCK_MONOTONIC) - began_ns;
-    add_pause((int64_t)(paused_ns + held_ns));
+    extend_timeouts(paused_ns + held_ns);
+    /* A paused sandbox is frozen again, and its resume reports the whole pause. */
+    known_pause_ns = paused_ns && end <= HOLD_RELEASED ? known_pause_ns + paused_ns + held_ns : 0;
     if (end == HOLD_RESUMED || end == HOLD_COPIED)
         lease_end_ns = 0;
     else if (end == HOLD_RELEASED && lease_end_ns)

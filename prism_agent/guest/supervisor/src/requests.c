@@ -136,13 +136,23 @@ void limit_lease(uint64_t left_ns)
         lease_end_ns = now_ns(CLOCK_BOOTTIME) + left_ns;
 }
 
-int add_pause(int64_t paused_ns)
+uint64_t known_pause_ns;
+
+void extend_timeouts(uint64_t time_ns)
+{
+    for (int i = 0; i < EXECS_MAX; i++)
+        if (execs[i].used && execs[i].deadline_ns)
+            execs[i].deadline_ns += time_ns;
+}
+
+/* Extend the timeouts of execs by the duration of a pause that has just ended. */
+static int add_pause(int64_t paused_ns)
 {
     if (paused_ns < 0 || paused_ns > INT64_MAX / 4)
         return EINVAL;
-    for (int i = 0; i < EXECS_MAX; i++)
-        if (execs[i].used && execs[i].deadline_ns)
-            execs[i].deadline_ns += (uint64_t)paused_ns;
+    if ((uint64_t)paused_ns > known_pause_ns)
+        extend_timeouts((uint64_t)paused_ns - known_pause_ns);
+    known_pause_ns = 0;
     return 0;
 }
 

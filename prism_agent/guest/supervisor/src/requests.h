@@ -22,8 +22,10 @@ uint64_t lease_left_ns(void);
 /* Shorten the lease, so that the sandbox is killed after this time at the latest. */
 void limit_lease(uint64_t left_ns);
 
-/* Extend the timeouts of execs by the duration of a pause that has just ended. Returns 0 or EINVAL. */
-int add_pause(int64_t paused_ns);
+/* Let the timeouts of all execs end later. */
+void extend_timeouts(uint64_t time_ns);
+/* The part of the current pause by which a hold has extended the timeouts already. */
+extern uint64_t known_pause_ns;
 
 /* Send SIGTERM to all other processes. The supervisor exits when they have all ended. */
 void terminate(void);
