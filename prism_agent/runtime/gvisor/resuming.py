@@ -1,6 +1,8 @@
 """Decides whether a gVisor sandbox can be saved and resumed, and prepares its resume."""
 
 import hashlib
+import os
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -134,4 +136,9 @@ class Resume:
         """Remove the saved memory, or keep it if runsc has failed before any program has run."""
         if exit_code is not None and exit_code > 0 and not Hold(shared).has_ended():
             self.disk.with_name(image.USED).rename(self.source)
-        remove_leftovers(self.disk.parent)
+        # Freeing 500 MB takes 0.2 s, and the last descriptor does it.
+        pages = os.open(pages_of(self.disk), os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            remove_leftovers(self.disk.parent)
+        finally:
+            threading.Thread(target=os.close, args=(pages,), daemon=True).start()
