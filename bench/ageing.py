@@ -5,6 +5,8 @@
 An episode creates a sandbox with a history, runs one command that writes a file, deletes the
 sandbox, and gives the history a score. The speed of a machine drifts, so the last round runs by
 turns with the first round of a new cluster. The exit status is 1 if a bar is missed.
+
+Short runs miss the bar of 10 kB, because the journal of each node first grows to about 30 MB.
 """
 
 import asyncio

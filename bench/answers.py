@@ -2,6 +2,10 @@
 
 python -m bench.answers
 python -m bench.answers --replica store --image django.tar --rounds 3
+
+The run fails if it misses a target. The image is a tar archive of a Debian system with `git`,
+`gcc`, `python3-venv`, `python3-asgiref`, `python3-sqlparse` and `tzdata`. It has the wheels of
+pandas and pytest in `/wheels`, and a git repository of Django 4.2 in `/repo`.
 """
 
 import asyncio
@@ -145,7 +149,7 @@ async def _measure(setup: Setup, rounds: int) -> dict[str, float]:
 def main(
     replica: Annotated[Literal["peer", "store", "both"], typer.Option()] = "both",
     image: Annotated[
-        Path | None, typer.Option(exists=True, help="For the episode; see docs/measuring.md.")
+        Path | None, typer.Option(exists=True, help="For the episode; see this file's docstring.")
     ] = None,
     rounds: Annotated[int, typer.Option(min=1, help="Episodes on each side.")] = 3,
 ) -> None:

@@ -2,6 +2,11 @@
 
 python -m bench.lost_nodes --image django.tar
 python -m bench.lost_nodes --image django.tar --episodes 10 --parallel 2 --interval 90
+
+`bench/answers.py` describes the image. At each interval, a node with sandboxes dies with its disk,
+and an empty node joins. Each edit adds a random line, and the final patch must have exactly the
+lines that the episode has seen. A command that is interrupted three times fails by design, so no
+sandbox loses more than two nodes. A whole episode needs about 25 s of CPU time.
 """
 
 import asyncio
@@ -147,7 +152,7 @@ async def _measure(
 
 
 def main(
-    image: Annotated[Path, typer.Option(exists=True, help="See docs/measuring.md.")],
+    image: Annotated[Path, typer.Option(exists=True, help="See bench/answers.py.")],
     episodes: Annotated[int, typer.Option(min=1)] = 200,
     parallel: Annotated[int, typer.Option(min=1, help="Episodes at the same time.")] = 4,
     interval: Annotated[float, typer.Option(min=1, help="Seconds between two losses.")] = 60,

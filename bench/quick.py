@@ -4,6 +4,12 @@ Each round starts new clusters for both sides, which then run the workloads in s
 machine whose speed drifts affects both. The value of a round is the mean of its turns.
 
 By default, the other commit is the baseline, which `bench/baseline.txt` defines.
+
+RECORD=1 writes that file if a figure is better, none is worse, and no ratio is above 1.1. To accept
+a loss, write `commit: ID` and the reason there. MINUTES=15 finds smaller differences.
+
+`daemons cpu` is the CPU time of the control nodes and the agents. `machine cpu` also has the
+client, helpers, sandboxes and the kernel, so nothing else should run on the machine.
 """
 
 import contextlib

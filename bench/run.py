@@ -6,6 +6,11 @@
     make bench ONLY=first-command AGAINST=HEAD~5
 
 Each round starts new clusters on this machine.
+
+Workloads with images need root, `docker-registry`, `mmdebstrap` and `skopeo`. Fast snapshots of
+machines need `xfsprogs`, and the comparisons need `bubblewrap`, `etcd-server`, `podman` and `isal`.
+A result is invalid if the benchmark itself uses more than 90 % of a core. With COUNT, nothing is
+recorded. At the end, the leader is killed, and all acknowledged sandboxes must still exist.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 python -m bench.workspaces
 python -m bench.workspaces --count 4 --gigabytes 0.1 --replica store
+
+It times `connect` and a command that reads a file, for one workspace after the other, and compares
+all files at the end. The full size needs 40 GB of free disk space, and 15 minutes.
 """
 
 import asyncio

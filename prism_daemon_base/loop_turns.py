@@ -3,7 +3,14 @@
 An iteration of the loop runs everything that is ready. So 10,000 calls of 5 ms each would delay a
 lease by 50 s, although each of them is small. `metered` measures each step of a call: its work
 between two suspensions. When a payer has used up its turn, its further steps wait for a later
-iteration. A step cannot be interrupted, so each needs its own bound (docs/security/tenant-work.md).
+iteration. A step cannot be interrupted, so each needs its own bound.
+
+A control node charges the project. A gateway charges the token, or the project for large bodies,
+ports, and the commands and files of E2B. Agents, and operators in the project `default`, never
+wait. Applying log entries, scheduling and forwarded streams run outside the turns.
+
+The longest measured steps take 0.3 s to decode a message of 4 MiB, and 0.2 s to parse the largest
+JSON. Lists of volumes, recordings, snapshots and images pass over a whole table in one step.
 """
 
 import asyncio

@@ -1,11 +1,21 @@
 """Decides what `.ci/run` runs in its time. It reads no clock and starts no process itself.
 
 All times are minutes. An estimate is for the reference machine of `durations.toml`.
-docs/ci.md describes the order and the rotation.
+docs/testing.md describes the order and the rotation.
 
 The date decides what is due: a position from the commit could miss a test forever, and a counter
 would need storage. A hash of its name gives each file its day, so new files move no file past its
 turn.
+
+The run measures the machine's speed with its fixed steps, and plans again after each step. It
+starts a step only if that should end by minute 44.5, and interrupts it at minute 48.5. Such a step
+counts as left out, unless it shows a failure or has been silent for four minutes. A step that takes
+three times its usual time and four more minutes fails as a hang.
+
+The change begins after `--base` or `CI_BASE`; else where the branch has left `origin/main`; else at
+`HEAD`, if changes are not committed; else at the newest commit that is 12 hours older than `HEAD`.
+It selects changed test files first. Then it selects the tests that import or name a changed file or
+guard one of its promises, those whose paths share a word with it, and the kinds with its path.
 """
 
 import shlex

@@ -1,7 +1,12 @@
-"""The images and snapshots that sandboxes mount (docs/architecture.md).
+"""The images and snapshots that sandboxes mount.
 
 A sandbox mounts only image objects, and pins them for its whole life. So each start can find or
 fetch them by their references, even on another node or after a restore.
+
+The launcher mounts the layers as an overlay without an upper directory. Root in the sandbox must
+not replace a mount by renaming a directory above it. So these directories are also mount points in
+`/dev/.held`: Linux and gVisor refuse to rename a mount point. Binding each directory to itself
+would protect it too, but renames and hard links across it would fail with EXDEV.
 """
 
 from collections.abc import Awaitable, Callable, Iterator

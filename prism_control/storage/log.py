@@ -5,6 +5,11 @@ checksums, so each entry and each record has its own CRC-32C.
 
 An LMDB transaction needs two disk flushes, one after the other. A small write therefore goes to the
 tail file, which needs one flush. Later it moves into LMDB together with many others.
+
+A member refuses to start with a corrupt log: it checks the size of the database, each CRC, gaps and
+the commit index. Damage to LMDB's own pages can stay undetected until the page is used, or end the
+process. If LMDB falls back to its previous state, that looks like an older disk. A damaged last
+record of the tail file looks like a write that a power failure cut short, and is ignored.
 """
 
 import errno

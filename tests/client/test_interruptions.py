@@ -1,4 +1,9 @@
-"""Cancels and fails each public call of the SDK at each of its waits. Nothing may remain."""
+"""Cancels and fails each public call of the SDK at each of its waits. Nothing may remain.
+
+The fake cluster and the threads run in a fixed order with virtual time, so each failure repeats.
+Each method needs an entry or an exemption in `public_calls.py`. Direct calls to nodes and the
+connections of a forwarded port are not covered.
+"""
 
 import asyncio
 import gc

@@ -1,4 +1,7 @@
-"""Fails an input whose CPU time or memory is out of proportion to its size."""
+"""Fails an input whose CPU time or memory is out of proportion to its size.
+
+Most inputs have at most 8 KiB. A cost that shows only with larger inputs needs a test of its own.
+"""
 
 import contextlib
 import resource

@@ -1,4 +1,4 @@
-"""A helper that was taken over gets no more than the table in docs/threat-model.md says."""
+"""A helper that was taken over gets no more than the table in docs/security-details.md says."""
 
 import errno
 import os

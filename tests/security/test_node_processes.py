@@ -1,4 +1,4 @@
-"""Each process of a busy node has a row in the table of docs/threat-model.md, and its rights."""
+"""Each process of a busy node has a row in docs/security-details.md, and the rights there."""
 
 import asyncio
 import contextlib
@@ -46,7 +46,7 @@ class _Row(NamedTuple):
 
 
 def _table() -> list[_Row]:
-    text = (Path(__file__).parents[2] / "docs/threat-model.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/security-details.md").read_text()
     return [
         _Row(name, program, sum(1 << Capability[it] for it in re.findall(r"CAP_(\w+)", rest)))
         for name, program, rest in re.findall(r"^\| ([\w ]+) \(`(.+?)`\) \|(.*)", text, re.M)

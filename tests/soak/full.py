@@ -1,4 +1,13 @@
-"""What only a full run has: an image, steps of real sizes, and the proof of each ingredient."""
+"""What only a full run has: an image, steps of real sizes, and the proof of each ingredient.
+
+The ingredients are steps of real sizes, a container image, gVisor, an outage of the quorum, and
+honest episodes that handle no errors. A calm period begins after the large episodes, because a step
+of 1 GB would hide each leak. A command that is interrupted three times fails by design, so no
+further node fails while a call of a large episode is older than 35 s.
+
+Only one step of 1 GB runs at a time. By estimate, its sandbox, its log, the store, a replica and a
+branch take 5 GB, and twice that if the command runs again. The rest takes about 4 GB.
+"""
 
 import asyncio
 import itertools
@@ -30,7 +39,7 @@ from tests.soak.trainer import NaiveEpisodes
 IMAGE: Final = "localhost/soak-debian:1"
 #: A call of an episode with real sizes hangs if it takes longer. The SDK waits as long by default.
 LARGE_HANG_S: Final = 600
-#: The free disk space that a run needs. docs/soak.md has the sum.
+#: The free disk space that a run needs. The module's docstring has the sum.
 _DISK_BYTES: Final = 20 * 10**9
 #: In each hundred episodes of `make_script`, these write 1 GB and 70,000 files.
 _RARE_NUMBERS: Final = (72, 21)

@@ -1,10 +1,13 @@
 """Tells the content store which images must stay, who pays for them, and what may be evicted.
 
-The store also evicts single chunks of data sets that are in use. The invariant (docs/data.md): a
+The store also evicts single chunks of data sets that are in use. The invariant is that a
 blob loses a chunk only if this node is not fetching the whole blob, and if each image with the blob
 
 - is incomplete here, so that this node has never reported it as a replica, and
 - has a replica elsewhere, according to the last response of the leader.
+
+Chunks are evicted in the order in which they came, because the agent does not see reads from the
+page cache. A response of the leader counts for 10 s, or for as long as there is no leader.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""ForkSandbox: takes a temporary snapshot, and creates sandboxes from it (docs/architecture.md)."""
+"""ForkSandbox: takes a temporary snapshot, and creates sandboxes from it.
+
+The commit that adds the snapshot also creates all forks, or none. The snapshot has no name, and the
+forks are its only references. So a client that ends midway leaves no snapshot behind.
+"""
 
 import asyncio
 from collections.abc import Sequence

@@ -2,6 +2,10 @@
 
 Each fault uses its own random source, so that skipping one (`--shrink`) changes the others as
 little as possible.
+
+Crashes at random times rarely hit the milliseconds between a vote and the request of a second
+candidate. So one fault crashes members right after such writes, and restarts half of them at once.
+Disks are lost only while each possible configuration keeps a majority: Raft promises no more.
 """
 
 from __future__ import annotations
