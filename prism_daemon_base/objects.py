@@ -1,4 +1,4 @@
-"""References of objects: immutable saved data that is identified by an id (docs/data.md).
+"""References of objects: immutable saved data that is identified by an id.
 
 A lease is SERIES-NUMBERxSALT, and the objects that are saved under it have the ids @LEASE-PART. The
 random salt keeps a node from guessing an id, and from claiming a replica that it was never given.

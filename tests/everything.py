@@ -5,7 +5,7 @@ skipped, and so is each part for which it prints "skipped: …". One that fails 
 others. Together they take hours. So the results are kept in build/test-all for each commit, and the
 next run leaves out the kinds that have passed.
 
-`.ci/run` runs what `schedule.py` chooses for its time. docs/ci.md describes that.
+`.ci/run` runs what `schedule.py` chooses for its time. docs/testing.md describes that.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The saved data of a node, with a folder for each step (docs/data.md).
+"""The saved data of a node, with a folder for each step (docs/architecture.md).
 
 - `chunks` stores bytes by their digests, fetches missing ones, and serves them to the kernel.
 - `content` is the one store above the chunks: records, leases, the collector and the accounts.

@@ -1,4 +1,4 @@
-"""Runs the leader's background tasks for saved data (docs/data.md)."""
+"""Runs the leader's background tasks for saved data."""
 
 import asyncio
 from collections.abc import Callable, Collection

@@ -1,4 +1,4 @@
-"""The garbage collector: the only task of the leader that deletes saved data (docs/data.md).
+"""The garbage collector: the only task of the leader that deletes saved data.
 
 The state machine decides what is garbage, and never reverses that. So a deletion may be late, be
 repeated, or come from a former leader. The collector also releases the references that nothing else

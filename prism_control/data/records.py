@@ -1,4 +1,4 @@
-"""Saves objects and removes names on the leader, and finds the replicas (docs/data.md)."""
+"""Saves objects and removes names on the leader, and finds the replicas."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Decides which replicas to make: on nodes, and in the object store (docs/data.md)."""
+"""Decides which replicas to make: on nodes, and in the object store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The catalogue: which objects exist, what refers to them, and who has replicas (docs/data.md).
+"""The catalogue: which objects exist, what refers to them, and who has replicas.
 
 Only `_collect` removes rows: it garbage-collects an object when nothing refers to it any more. The
 inventories of nodes are compared with the rows, but never add or remove a row.
@@ -124,7 +124,7 @@ class Catalogue:
     def with_digest(self, owner: str, digest: str, *, for_copy: bool = False) -> list[SavedRow]:
         """Return the objects with this `SavedRow.id` that an owner may use, its own objects first.
 
-        Only this method turns a digest of a client into objects (docs/data.md, invariant 13).
+        Only this method turns a client's digest into objects (docs/architecture.md, invariant 13).
 
         Args:
             owner: The owner of the project that asks.

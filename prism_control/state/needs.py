@@ -1,4 +1,4 @@
-"""Counts the replicas that objects must have because other objects need them (docs/data.md)."""
+"""Counts the replicas that objects must have because other objects need them."""
 
 from __future__ import annotations
 

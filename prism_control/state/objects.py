@@ -1,4 +1,4 @@
-"""The rows and commands of the catalogue: objects, their names, and leases (docs/data.md).
+"""The rows and commands of the catalogue: objects, their names, and leases.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """

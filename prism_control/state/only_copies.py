@@ -1,4 +1,4 @@
-"""Finds the data that would be lost with a node (docs/data.md).
+"""Finds the data that would be lost with a node.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """

@@ -1,4 +1,4 @@
-"""The protos, the command line and the SDK have the same names, as docs/glossary.md spells them."""
+"""The protos, the command line and the SDK have the same names, as docs/concepts.md spells them."""
 
 import importlib
 import inspect

@@ -1,4 +1,4 @@
-"""The cases in the table of docs/data.md, on three real nodes. PRISM_RACE_ROUNDS repeats each."""
+"""Races of saves, removals and creates, on three real nodes. PRISM_RACE_ROUNDS repeats each."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Only the catalogue decides which object a digest means (docs/data.md, invariant 13)."""
+"""Only the catalogue decides which object a digest means (docs/architecture.md, invariant 13)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

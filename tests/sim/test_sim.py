@@ -55,7 +55,7 @@ def test_raft_violates_no_invariant_where_known_bugs_do() -> None:
 
 
 def test_the_control_plane_violates_no_invariant() -> None:
-    """These seeds find all known bugs (docs/raft.md)."""
+    """These seeds find all known bugs."""
     counts = count_events(map(run_plane, range(26)), is_plane=True)
     assert counts >= Counter(answers=800, lost_nodes=1, resumed=20)
 

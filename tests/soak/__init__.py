@@ -1,4 +1,4 @@
-"""`make soak`: episodes on a real cluster under overlapping faults (docs/soak.md).
+"""`make soak`: episodes on a real cluster under overlapping faults (docs/testing.md).
 
 A restart hides leaks, so one control node and one node are never restarted. Growth is judged only
 in calm periods under load, by what the kernel reports: a daemon's metrics cannot show what it has

@@ -1,4 +1,4 @@
-"""Runs episodes on a real cluster under overlapping faults (docs/soak.md). Needs root."""
+"""Runs episodes on a real cluster under overlapping faults. Needs root."""
 
 import argparse
 import asyncio

@@ -161,7 +161,7 @@ class ImageStore(Kind):
         """Return an image that a project has on this node.
 
         A digest finds only an image that the project has pulled. It finds no object, because only
-        the catalogue knows who may use one (docs/data.md, invariant 13).
+        the catalogue knows who may use one (docs/architecture.md, invariant 13).
 
         Args:
             reference: A reference as Docker reads it, or the digest of an image (sha256:…), with

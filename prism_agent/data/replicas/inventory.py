@@ -1,4 +1,4 @@
-"""Tells the leader which objects this node has (docs/data.md)."""
+"""Tells the leader which objects this node has."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

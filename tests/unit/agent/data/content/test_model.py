@@ -1,4 +1,4 @@
-"""The content store against a model, with kills and power failures (docs/data.md).
+"""The content store against a model, with kills and power failures.
 
 SQLite and the chunks are real. Threads and time are simulated, so that a crash can come between any
 two steps. A power failure loses all data that was not synced, undoes no removal, and either keeps

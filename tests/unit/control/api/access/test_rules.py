@@ -1,4 +1,4 @@
-"""The table of permissions gives each role what docs/security/tokens.md says, and no more.
+"""The table of permissions gives each role what docs/security.md says, and no more.
 
 Other tests check that control nodes follow the table, so they cannot notice a wrong row.
 """
