@@ -2,7 +2,15 @@
 
     python -m bench.fleet --archive /var/tmp/archive
 
-First it checks that a simulated episode costs the control plane what a real one does.
+First it checks that a simulated episode costs the control plane what a real one does: 0.9 to 1.2
+times the messages and bytes. Then the SDK keeps the sandboxes busy. Episodes start in groups of 8
+from snapshots, and end with a submission, a grader and a reward. The leader may use 0.7 cores, and
+its memory may grow by 5 % in the second half. After the kill, each sandbox must run a command, and
+each acknowledged reward must be stored.
+
+A simulated node has the real session, gRPC server and grants of prism-agent, but no files. The SDK
+chooses a route for each of a model's commands, but sends the command only if it would pass a
+control node or its node is dead. There is one client, and no TLS.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-# Alerts for a Prism cluster. docs/operations/alerts.md says what each one means, and what to do.
+# Alerts for a Prism cluster. docs/operations/monitoring.md says what each one means, and what to do.
 # Test them with: promtool test rules deploy/prometheus/alerts_test.yml
 groups:
   - name: prism
@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster has no leader. Nobody can create, change or delete sandboxes.
-          runbook: docs/operations/alerts.md#prismnoleader
+          runbook: docs/operations/monitoring.md#prismnoleader
 
       - alert: PrismQuorumAtRisk
         # The leader's view: voters are missing, and the rest is no more than a majority.
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} control nodes acknowledge no entries. If one more fails, all changes stop."
-          runbook: docs/operations/alerts.md#prismquorumatrisk
+          runbook: docs/operations/monitoring.md#prismquorumatrisk
 
       - alert: PrismControlNodeUnreachable
         # Without the label `cause`, which can change during one outage.
@@ -30,7 +30,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Control node {{ $labels.instance }} cannot work with {{ $labels.peer }}."
-          runbook: docs/operations/alerts.md#prismcontrolnodeunreachable
+          runbook: docs/operations/monitoring.md#prismcontrolnodeunreachable
 
       - alert: PrismDaemonDown
         expr: up{job=~"prism.*"} == 0
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} at {{ $labels.instance }} does not answer."
-          runbook: docs/operations/alerts.md#prismdaemondown
+          runbook: docs/operations/monitoring.md#prismdaemondown
 
       - alert: PrismSlowDisk
         expr: |
@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of control node {{ $labels.instance }} needs {{ $value | humanizeDuration }} for a write."
-          runbook: docs/operations/alerts.md#prismslowdisk
+          runbook: docs/operations/monitoring.md#prismslowdisk
 
       - alert: PrismSlowNodeDisk
         expr: prism_agent_disk_sync_seconds > 2
@@ -55,7 +55,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} gets no new sandboxes: a write to its disk takes {{ $value | humanizeDuration }}."
-          runbook: docs/operations/alerts.md#prismslownodedisk
+          runbook: docs/operations/monitoring.md#prismslownodedisk
 
       - alert: PrismQueueFull
         expr: |
@@ -65,7 +65,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The queue for {{ $labels.op }} requests on {{ $labels.instance }} is full, or will be soon."
-          runbook: docs/operations/alerts.md#prismqueuefull
+          runbook: docs/operations/monitoring.md#prismqueuefull
 
       - alert: PrismNodeLost
         expr: max(prism_nodes{state="LOST"}) > 0
@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes with sandboxes do not answer."
-          runbook: docs/operations/alerts.md#prismnodelost
+          runbook: docs/operations/monitoring.md#prismnodelost
 
       - alert: PrismSandboxesLost
         # The highest number of each moment counts: a control node that catches up has too few.
@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Sandboxes were lost with their node. {{ $value }} are lost now."
-          runbook: docs/operations/alerts.md#prismsandboxeslost
+          runbook: docs/operations/monitoring.md#prismsandboxeslost
 
       - alert: PrismSandboxesWait
         expr: max(prism_scheduler_pending) > 0
@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} sandboxes have found no node."
-          runbook: docs/operations/alerts.md#prismsandboxeswait
+          runbook: docs/operations/monitoring.md#prismsandboxeswait
 
       - alert: PrismCertificateExpires
         expr: prism_tls_certificate_expiry_seconds < 14 * 86400
@@ -97,7 +97,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook: docs/operations/alerts.md#prismcertificateexpires
+          runbook: docs/operations/monitoring.md#prismcertificateexpires
 
       - alert: PrismQuotaExhausted
         expr: max by (project, limit) (prism_limit_used{limit=~"quota_.*"} / prism_limit_max) >= 0.9
@@ -105,7 +105,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Project {{ $labels.project }} uses {{ $value | humanizePercentage }} of its {{ $labels.limit }}."
-          runbook: docs/operations/alerts.md#prismquotaexhausted
+          runbook: docs/operations/monitoring.md#prismquotaexhausted
 
       - alert: PrismNodeGroupFails
         expr: max by (group) (prism_node_group_failing) > 0
@@ -113,7 +113,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The node group {{ $labels.group }} cannot grow: its provider fails."
-          runbook: docs/operations/alerts.md#prismnodegroupfails
+          runbook: docs/operations/monitoring.md#prismnodegroupfails
 
       - alert: PrismNodeGroupFull
         expr: max by (group) (prism_node_group_limited) > 0
@@ -121,14 +121,14 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Sandboxes wait for the node group {{ $labels.group }}, which must not have more nodes."
-          runbook: docs/operations/alerts.md#prismnodegroupfull
+          runbook: docs/operations/monitoring.md#prismnodegroupfull
 
       - alert: PrismAuditLogFails
         expr: increase(prism_audit_lost_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log."
-          runbook: docs/operations/alerts.md#prismauditlogfails
+          runbook: docs/operations/monitoring.md#prismauditlogfails
 
       - alert: PrismObjectStoreFails
         expr: sum(increase(prism_object_store_uploads_total{result="failed"}[15m])) > 0
@@ -136,7 +136,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Snapshots or images do not reach the object store. The log of the leader says why."
-          runbook: docs/operations/alerts.md#prismobjectstorefails
+          runbook: docs/operations/monitoring.md#prismobjectstorefails
 
       - alert: PrismObjectStoreLacksSteps
         expr: max(prism_logs_without_store) > 0
@@ -144,7 +144,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The object store does not take the steps of histories, so they stay on nodes."
-          runbook: docs/operations/alerts.md#prismobjectstorelackssteps
+          runbook: docs/operations/monitoring.md#prismobjectstorelackssteps
 
       - alert: PrismHistoryProtectionLags
         expr: max(prism_history_lag_seconds) > 60
@@ -152,7 +152,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Steps of histories have no second replica, and would be lost with their node. prismctl info says why."
-          runbook: docs/operations/alerts.md#prismhistoryprotectionlags
+          runbook: docs/operations/monitoring.md#prismhistoryprotectionlags
 
       - alert: PrismDataDamaged
         expr: prism_agent_data_damaged_layers > 0
@@ -160,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has damaged data, and no replica repairs it."
-          runbook: docs/operations/alerts.md#prismdatadamaged
+          runbook: docs/operations/monitoring.md#prismdatadamaged
 
       - alert: PrismCopiesMissing
         expr: max(prism_copies_missing_seconds) > 60
@@ -168,7 +168,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Snapshots, images or finished histories lack a replica."
-          runbook: docs/operations/alerts.md#prismcopiesmissing
+          runbook: docs/operations/monitoring.md#prismcopiesmissing
 
       - alert: PrismStepsHaveGaps
         expr: rate(prism_agent_step_gaps_total[5m]) / rate(prism_agent_steps_total[5m]) > 0.1
@@ -176,7 +176,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the steps on {{ $labels.instance }} have no files."
-          runbook: docs/operations/alerts.md#prismstepshavegaps
+          runbook: docs/operations/monitoring.md#prismstepshavegaps
 
       - alert: PrismReplicationSlow
         expr: rate(prism_agent_segment_write_seconds_total[2m]) / rate(prism_agent_segment_writes_total[2m]) > 1
@@ -184,7 +184,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} to replicate a step."
-          runbook: docs/operations/alerts.md#prismreplicationslow
+          runbook: docs/operations/monitoring.md#prismreplicationslow
 
       - alert: PrismCommandsWait
         expr: |
@@ -197,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Commands on {{ $labels.instance }} wait for {{ $labels.cause }} for over a third of their time."
-          runbook: docs/operations/alerts.md#prismcommandswait
+          runbook: docs/operations/monitoring.md#prismcommandswait
 
       - alert: PrismDiskAlmostFull
         expr: prism_limit_used{limit="disk"} / prism_limit_max > 0.85
@@ -205,7 +205,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
-          runbook: docs/operations/alerts.md#prismdiskalmostfull
+          runbook: docs/operations/monitoring.md#prismdiskalmostfull
 
       - alert: PrismDiskFillsUp
         expr: |
@@ -217,7 +217,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full in {{ $value | humanizeDuration }}."
-          runbook: docs/operations/alerts.md#prismdiskfillsup
+          runbook: docs/operations/monitoring.md#prismdiskfillsup
 
       - alert: PrismLimitNear
         expr: max by (instance, limit) (prism_limit_used{limit!~"disk|quota_.*|room_.*"} / prism_limit_max) > 0.8
@@ -225,7 +225,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}."
-          runbook: docs/operations/alerts.md#prismlimitnear
+          runbook: docs/operations/monitoring.md#prismlimitnear
 
       - alert: PrismClusterAlmostFull
         expr: max by (limit) (prism_limit_used{limit=~"room_.*"} / prism_limit_max) >= 0.9
@@ -233,4 +233,4 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "The cluster has given away {{ $value | humanizePercentage }} of its {{ $labels.limit }}."
-          runbook: docs/operations/alerts.md#prismclusteralmostfull
+          runbook: docs/operations/monitoring.md#prismclusteralmostfull

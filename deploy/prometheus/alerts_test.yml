@@ -96,165 +96,165 @@ tests:
           - exp_labels: {severity: critical, instance: n1}
             exp_annotations:
               summary: 1 control nodes acknowledge no entries. If one more fails, all changes stop.
-              runbook: docs/operations/alerts.md#prismquorumatrisk
+              runbook: docs/operations/monitoring.md#prismquorumatrisk
       - eval_time: 40m
         alertname: PrismControlNodeUnreachable
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, peer: n3}
             exp_annotations:
               summary: Control node n1 cannot work with n3.
-              runbook: docs/operations/alerts.md#prismcontrolnodeunreachable
+              runbook: docs/operations/monitoring.md#prismcontrolnodeunreachable
       - eval_time: 40m
         alertname: PrismDaemonDown
         exp_alerts:
           - exp_labels: {severity: warning, job: prism-agent, instance: w1}
             exp_annotations:
               summary: prism-agent at w1 does not answer.
-              runbook: docs/operations/alerts.md#prismdaemondown
+              runbook: docs/operations/monitoring.md#prismdaemondown
       - eval_time: 40m
         alertname: PrismSlowDisk
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations:
               summary: The disk of control node n1 needs 248.5ms for a write.
-              runbook: docs/operations/alerts.md#prismslowdisk
+              runbook: docs/operations/monitoring.md#prismslowdisk
       - eval_time: 40m
         alertname: PrismSlowNodeDisk
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
               summary: "Node w1 gets no new sandboxes: a write to its disk takes 3s."
-              runbook: docs/operations/alerts.md#prismslownodedisk
+              runbook: docs/operations/monitoring.md#prismslownodedisk
       - eval_time: 40m
         alertname: PrismQueueFull
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, op: create}
             exp_annotations:
               summary: The queue for create requests on n1 is full, or will be soon.
-              runbook: docs/operations/alerts.md#prismqueuefull
+              runbook: docs/operations/monitoring.md#prismqueuefull
       - eval_time: 40m
         alertname: PrismNodeLost
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 1 nodes with sandboxes do not answer.
-              runbook: docs/operations/alerts.md#prismnodelost
+              runbook: docs/operations/monitoring.md#prismnodelost
       - eval_time: 40m
         alertname: PrismSandboxesLost
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Sandboxes were lost with their node. 7 are lost now.
-              runbook: docs/operations/alerts.md#prismsandboxeslost
+              runbook: docs/operations/monitoring.md#prismsandboxeslost
       - eval_time: 40m
         alertname: PrismSandboxesWait
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 4 sandboxes have found no node.
-              runbook: docs/operations/alerts.md#prismsandboxeswait
+              runbook: docs/operations/monitoring.md#prismsandboxeswait
       - eval_time: 40m
         alertname: PrismCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations:
               summary: The certificate of n1 expires in 10d 0h 0m 0s.
-              runbook: docs/operations/alerts.md#prismcertificateexpires
+              runbook: docs/operations/monitoring.md#prismcertificateexpires
       - eval_time: 40m
         alertname: PrismQuotaExhausted
         exp_alerts:
           - exp_labels: {severity: info, project: a, limit: quota_sandboxes}
             exp_annotations:
               summary: Project a uses 100% of its quota_sandboxes.
-              runbook: docs/operations/alerts.md#prismquotaexhausted
+              runbook: docs/operations/monitoring.md#prismquotaexhausted
       - eval_time: 40m
         alertname: PrismNodeGroupFails
         exp_alerts:
           - exp_labels: {severity: warning, group: cpu}
             exp_annotations:
               summary: "The node group cpu cannot grow: its provider fails."
-              runbook: docs/operations/alerts.md#prismnodegroupfails
+              runbook: docs/operations/monitoring.md#prismnodegroupfails
       - eval_time: 40m
         alertname: PrismNodeGroupFull
         exp_alerts:
           - exp_labels: {severity: info, group: cpu}
             exp_annotations:
               summary: Sandboxes wait for the node group cpu, which must not have more nodes.
-              runbook: docs/operations/alerts.md#prismnodegroupfull
+              runbook: docs/operations/monitoring.md#prismnodegroupfull
       - eval_time: 40m
         alertname: PrismAuditLogFails
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
             exp_annotations:
               summary: n1 cannot write its audit log.
-              runbook: docs/operations/alerts.md#prismauditlogfails
+              runbook: docs/operations/monitoring.md#prismauditlogfails
       - eval_time: 40m
         alertname: PrismDataDamaged
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
               summary: "The disk of w1 has damaged data, and no replica repairs it."
-              runbook: docs/operations/alerts.md#prismdatadamaged
+              runbook: docs/operations/monitoring.md#prismdatadamaged
       - eval_time: 40m
         alertname: PrismCopiesMissing
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Snapshots, images or finished histories lack a replica.
-              runbook: docs/operations/alerts.md#prismcopiesmissing
+              runbook: docs/operations/monitoring.md#prismcopiesmissing
       - eval_time: 40m
         alertname: PrismStepsHaveGaps
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
               summary: 50% of the steps on w1 have no files.
-              runbook: docs/operations/alerts.md#prismstepshavegaps
+              runbook: docs/operations/monitoring.md#prismstepshavegaps
       - eval_time: 40m
         alertname: PrismReplicationSlow
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
               summary: w1 needs 2s to replicate a step.
-              runbook: docs/operations/alerts.md#prismreplicationslow
+              runbook: docs/operations/monitoring.md#prismreplicationslow
       - eval_time: 40m
         alertname: PrismCommandsWait
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1, cause: cpu}
             exp_annotations:
               summary: Commands on w1 wait for cpu for over a third of their time.
-              runbook: docs/operations/alerts.md#prismcommandswait
+              runbook: docs/operations/monitoring.md#prismcommandswait
           - exp_labels: {severity: warning, instance: w1, cause: data}
             exp_annotations:
               summary: Commands on w1 wait for data for over a third of their time.
-              runbook: docs/operations/alerts.md#prismcommandswait
+              runbook: docs/operations/monitoring.md#prismcommandswait
       - eval_time: 40m
         alertname: PrismDiskAlmostFull
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1, limit: disk}
             exp_annotations:
               summary: The disk of w1 is 90% full.
-              runbook: docs/operations/alerts.md#prismdiskalmostfull
+              runbook: docs/operations/monitoring.md#prismdiskalmostfull
       - eval_time: 40m
         alertname: PrismDiskFillsUp
         exp_alerts:
           - exp_labels: {severity: warning, instance: w2, limit: disk}
             exp_annotations:
               summary: The disk of w2 is full in 1h 0m 7s.
-              runbook: docs/operations/alerts.md#prismdiskfillsup
+              runbook: docs/operations/monitoring.md#prismdiskfillsup
       - eval_time: 40m
         alertname: PrismLimitNear
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, limit: history_rows}
             exp_annotations:
               summary: n1 is at 82% of the limit history_rows.
-              runbook: docs/operations/alerts.md#prismlimitnear
+              runbook: docs/operations/monitoring.md#prismlimitnear
       - eval_time: 40m
         alertname: PrismClusterAlmostFull
         exp_alerts:
           - exp_labels: {severity: info, limit: room_slots}
             exp_annotations:
               summary: The cluster has given away 95% of its room_slots.
-              runbook: docs/operations/alerts.md#prismclusteralmostfull
+              runbook: docs/operations/monitoring.md#prismclusteralmostfull
 
   - name: All control nodes follow, or none answers
     interval: 15s
@@ -269,7 +269,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: The cluster has no leader. Nobody can create, change or delete sandboxes.
-              runbook: docs/operations/alerts.md#prismnoleader
+              runbook: docs/operations/monitoring.md#prismnoleader
       - <<: *fires
         eval_time: 30m
 
@@ -293,7 +293,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Snapshots or images do not reach the object store. The log of the leader says why.
-              runbook: docs/operations/alerts.md#prismobjectstorefails
+              runbook: docs/operations/monitoring.md#prismobjectstorefails
 
   - name: Nodes take the place of the object store briefly, and later for ten minutes
     interval: 1m
@@ -307,7 +307,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The object store does not take the steps of histories, so they stay on nodes.
-              runbook: docs/operations/alerts.md#prismobjectstorelackssteps
+              runbook: docs/operations/monitoring.md#prismobjectstorelackssteps
       - {eval_time: 22m, alertname: PrismObjectStoreLacksSteps}
 
   - name: Steps wait briefly for a replica, and later for ten minutes
@@ -323,5 +323,5 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Steps of histories have no second replica, and would be lost with their node. prismctl info says why.
-              runbook: docs/operations/alerts.md#prismhistoryprotectionlags
+              runbook: docs/operations/monitoring.md#prismhistoryprotectionlags
       - {eval_time: 22m, alertname: PrismHistoryProtectionLags}

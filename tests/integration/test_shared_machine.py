@@ -1,4 +1,4 @@
-"""Several agents share one large machine (docs/operations/scale.md)."""
+"""Several agents share one large machine (docs/operations/nodes.md)."""
 
 import os
 from pathlib import Path

@@ -28,7 +28,7 @@ from tests.rigs.programs import run_program
 
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
 DASHBOARD = ROOT / "deploy/grafana/prism.json"
-RUNBOOK = "docs/operations/alerts.md"
+RUNBOOK = "docs/operations/monitoring.md"
 #: Endings of the series that a metric of each type has.
 ENDINGS = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "gauge": ("",)}
 
@@ -88,7 +88,7 @@ def test_a_scrape_that_fails_is_answered_and_logged(caplog: pytest.LogCaptureFix
 
 def test_each_alert_names_its_section_and_has_a_test() -> None:
     rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
-    sections = re.findall(r"^## (\w+)", (ROOT / RUNBOOK).read_text(), re.M)
+    sections = re.findall(r"^### (Prism\w+)", (ROOT / RUNBOOK).read_text(), re.M)
     assert [rule["alert"] for rule in rules] == sections
     for rule in rules:
         assert rule["annotations"]["runbook"] == f"{RUNBOOK}#{rule['alert'].lower()}"

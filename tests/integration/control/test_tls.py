@@ -34,7 +34,7 @@ def _use(api: str, rounds: list[str], stop: threading.Event) -> None:
 async def test_authority_is_replaced_while_the_cluster_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The commands are those in docs/operations/keys.md."""
+    """The commands are those in docs/operations/access.md."""
     old, new, live = (tmp_path / name for name in ("certificates", "new-certificates", "live"))
     names = ("control", "agent-test-node")
     certificates.make(old, "control", "agent/test-node", days=100)
