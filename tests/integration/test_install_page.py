@@ -35,7 +35,8 @@ def _at_home(text: str, home: Path) -> str:
 
 
 def _install(machine: Machine) -> None:
-    machine.run("mkdir etc cron.d backups && openssl rand -base64 32 >etc/secrets.key")
+    machine.run("mkdir etc cron.d backups")
+    machine.run("umask 077; openssl rand -base64 32 >etc/secrets.key")
     for file in ROOT.glob("deploy/systemd/*.env"):
         (machine.home / "etc" / file.name).write_text(_at_home(file.read_text(), machine.home))
 
