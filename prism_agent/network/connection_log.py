@@ -5,6 +5,12 @@ A log has two files in the sandbox's directory. The relay counts its connections
 and the tables of earlier relays. A reader gets the sum of both.
 
 A full log keeps its first entries, so that hostile code cannot erase what it has done.
+
+An entry sums the connections to one name or address with the same port, protocol and result. The
+log leaves out private networks, connections to ports of the sandbox, successful lookups, and DNS
+queries beyond 100 in a second. If the agent is killed, the log loses the names that were refused in
+the last second, or in the last minutes if it is large. A fork, and a sandbox that is created again
+without its files, begin with an empty log.
 """
 
 import asyncio

@@ -1,4 +1,13 @@
-"""What a read-only root, dropped capabilities, ulimits and extra hosts mean for each runtime."""
+"""What a read-only root, dropped capabilities, ulimits and extra hosts mean for each runtime.
+
+With a read-only root, volumes, other mounts, each `VOLUME` of the image, `/dev` and `/run/prism`
+stay writable.
+
+The highest hard ulimit is the agent's own. With `SYS_RESOURCE`, `nofile` can be 1,048,576, and with
+cgroups too, `memlock` and `nproc` can have any value. A virtual machine allows all values. `nproc`
+does not lift the sandbox's limit of processes, but a higher `nproc` lets a fork bomb take the
+processes that are kept free for the next command.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final

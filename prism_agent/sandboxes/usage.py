@@ -1,4 +1,11 @@
-"""Measures the resource usage of sandboxes: now for the API, and over time for billing."""
+"""Measures the resource usage of sandboxes: now for the API, and over time for billing.
+
+A command has no usage without cgroups, or if the agent restarted or the sandbox's memory was saved
+while it ran. The written bytes are the growth of the sandbox's disk, so they lack overwritten data
+and volumes, and are 0 without root. The other figures begin at 0 in a fork and after a move. The
+memory of a virtual machine includes its caches, and its kernel counts the OOM kills, so its root
+can forge that number.
+"""
 
 import asyncio
 import logging

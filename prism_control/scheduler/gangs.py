@@ -1,4 +1,9 @@
-"""Places sandboxes that were created as a gang: all at once, or each on a different node."""
+"""Places sandboxes that were created as a gang: all at once, or each on a different node.
+
+A gang with `spread` alone never preempts, and one that starts together preempts nothing while one
+of its volumes has no node. Another project cannot preempt a gang if the gang's project would then
+have less than its share.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""Saves the disks of sandboxes as layers, and gives layers to sandboxes (docs/adr/0181)."""
+"""Saves the disks of sandboxes as layers, and gives layers to sandboxes (docs/adr/0181).
+
+The kernel treats the files of a snapshot like those of an image. So a copy differs from its
+original in these ways:
+
+- Inode numbers, `atime`, `ctime` and the timestamps of `/` are new. Attributes that begin with
+  `user.overlay.` are left out.
+- `du` counts holes as data. Before Linux 6.13, the first write to a file fills its holes, so such a
+  node writes the sparse files before the start if their holes exceed 64 MiB.
+- `setfacl` fails with EOPNOTSUPP until the file was changed in another way, as with `touch`.
+- Moving a directory to another parent fails with EXDEV if its path has more than 256 bytes.
+- The first write to a file copies it, and so does the removal of one of its hard links.
+- If the snapshot has hard links, a write to a file with several links in the *image* shows under
+  all these names, except in `/usr` of the image `host`.
+"""
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

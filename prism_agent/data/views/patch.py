@@ -1,4 +1,9 @@
-"""Writes the differences between two views as a patch, in the format of `git diff`."""
+"""Writes the differences between two views as a patch, in the format of `git diff`.
+
+Unlike git's, a patch has no renames, includes the files of submodules, and ignores `.gitattributes`
+and git's configuration. It has no empty directories. The ignore rules are those of `.gitignore` and
+`.git/info/exclude`; with a split or damaged index, nothing is left out.
+"""
 
 import base64
 import enum

@@ -5,6 +5,34 @@ The sandbox controls that file, so the agent never reads it.
 A long-lived shell would end with `exit` or a timeout, and be lost with each fork, restore and lost
 node. The agent passes the last exit status, because a killed shell cannot save it. A mark in the
 file before each command would make each command change files, and wait for their second copy.
+
+A session keeps the directory, variables, functions, aliases, options, umask, `$?`, jobs, and the
+soft limits of `ulimit -c`, `-n`, `-s` and `-v`. It differs from one long-lived bash in these ways:
+
+- After `exit`, SIGTERM, or a failure under `set -e` or `set -u`, the changes last, but `$@` and the
+  options of `set`, except `posix`, are as in a new shell.
+- After a timeout, SIGKILL, `exec PROGRAM`, or `exit` with an `EXIT` trap, only `$?` changes.
+  Without a history, only the running agent knows that status, so a fork, a restore or a restart can
+  show an earlier one. So can a full disk, or a command that overlaps.
+- The output of a job belongs to the command that started it. For jobs of earlier commands, `wait
+  PID` returns 127, `jobs` lists only those that run, and `wait -n`, `fg` and `bg` fail. A job loses
+  its number soon after it ends, so a pid is safer than `%1`.
+- `$!` of an earlier command works in the first 8 KiB of the command's text, before any
+  here-document, backquote or nested quotes, and not as `${!}`.
+- Traps, redirections, other ulimits, `hash`, `enable`, `complete`, `history` and `export SHELLOPTS`
+  end with the command.
+- `$$`, `$_`, `PIPESTATUS`, `SECONDS`, `RANDOM` and line numbers begin anew, and `set -x` prints one
+  more `+`. `set`, `declare` and `type` show Prism's own names. A command that changes those with
+  `__prism_` saves nothing.
+- Commands that overlap do not wait. The first one that ends with a change is saved.
+- If the session's directory was removed, the next command does not run, and the session returns to
+  the default directory.
+- A variable or function that cannot be saved is dropped, and standard error names it. All variables
+  together can have a million characters. On a full disk, nothing is saved.
+- Without bash, `sh` runs the commands. Functions, aliases, `$@` and jobs do not last, each failed
+  command ends `set -e`, and `exit` in a function with local variables saves nothing. Commands that
+  BusyBox runs without `exec` have the extra descriptor 10.
+- In a virtual machine with systemd, `/run` is in memory, so sessions last as long as the memory.
 """
 
 import asyncio

@@ -9,6 +9,11 @@ A turn also lists the programs that an agent has started, so it always costs a l
 Only a running sandbox can be asked. So the lists are also updated before a pause and before a stop.
 
 Invariant: the lists of a step were begun after its call had ended, or they end with `MORE`.
+
+A list has up to 16 shortened commands, without their children. It leaves out the start command, and
+the daemons that this has started before its check passed, unless the command was set in a running
+sandbox. Orphans have no arguments if the agent may not know all values of `env` to mask: beyond 128
+values or 65,536 characters, and after its restart.
 """
 
 import asyncio
