@@ -1,10 +1,4 @@
-"""The directories that stay on the disk, and writable, under a read-only root or a tmpfs.
-
-A read-only user fills an empty volume only at its first start, because its programs could replace
-the image's files afterwards. A sandbox does not start if a symbolic link leads one mount into a
-read-only or sealed one, or puts it over such a mount's parent. Under gVisor, root can still replace
-a sealed file, and add named pipes to a sealed directory.
-"""
+"""The directories that stay on the disk, and writable, under a read-only root or a tmpfs."""
 
 import posixpath
 from collections.abc import Sequence

@@ -4,6 +4,10 @@ Each sandbox gets its own mount of the same file system, so that the files have 
 the sandbox. The kernel unmounts the disk with the last sandbox.
 
 The sizes of volumes are not subtracted from the disk space that the node offers.
+
+A sandbox with a read-only mount fills an empty volume only at its first start, because its programs
+could replace the image's files afterwards. A sandbox does not start if a symbolic link leads one
+mount into a read-only or sealed one, or puts it over the parent of such a mount.
 """
 
 import asyncio

@@ -27,7 +27,11 @@ STEPS: Final = {
         "show()": Step(shows="test in /tmp"),
         "web pwd": Step(shows="/etc"),
         "ls --watch": Step(
-            before="prismctl create ada --label app=ide", waits_for="ada", keys=CTRL_C, status=130
+            before="prismctl create ada --label app=ide",
+            change=("prismctl", "TERM=xterm prismctl"),  # a dumb terminal shows no live table
+            waits_for="ada",
+            keys=CTRL_C,
+            status=130,
         ),
         "curl": Step(
             change=("=ide'", "=ide&revision=1'"), waits_for='"ada"', keys=CTRL_C, status=130

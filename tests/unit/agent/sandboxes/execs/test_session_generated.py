@@ -1,6 +1,6 @@
 """Generated sequences of commands give the same answers in a session as in one long-lived bash.
 
-They leave out only the differences that docs/sandboxes/sessions.md lists.
+They leave out only the differences that the docstring of `execs/session.py` lists.
 """
 
 import os
