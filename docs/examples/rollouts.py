@@ -46,7 +46,7 @@ async def score(prism: AsyncPrism, commands: str, **options) -> dict:
         await sandbox.exec(commands, session="main", cwd="/repo", timeout=60)
         submission = await sandbox.submission("task-1", ["/repo/idna"], exclude=["__pycache__"])
         notes.update(usage=await sandbox.usage(), ignored=submission.ignored)
-        await sandbox.delete()  # makes room for the grader
+        await sandbox.delete()  # frees capacity for the grader
         return await prism.grade(check, submission, mounts=[HIDDEN_TESTS], priority="batch")
 
     options |= {"history": "7d", "labels": {"run": "7"}, "metadata": {"task": "idna/1"}}

@@ -81,6 +81,25 @@ class SubmittedFile(NamedTuple):
 class Submission:
     """The changes of a model that are to be graded. All paths are absolute.
 
+    A grader gets the data of regular files, new directories, symbolic links and removals. It gets
+    no special files, set-id bits, extended attributes, or names that are not UTF-8.
+
+    - An edited file keeps its owner and its permissions from the task; the model decides only
+      whether it is executable. A new file has the mode 644 or 755. It belongs to the image's user,
+      unless a user other than root owned both the file and its directory.
+    - Submitted files are newer than those of the task, and their times keep their order. So `make`
+      builds what was out of date in the model's sandbox.
+    - A hard link becomes a copy. A symbolic link must lead only through allowed paths, or to an
+      executable file of the task, as in a virtual environment. Any other link, also one to a mount
+      of the grader, is a `SubmissionError`. So exclude the links that your tools make, such as
+      `bazel-*`, and the paths to which you copy expected answers.
+    - If the model has removed a directory, the excluded files and the grader's mounts in it stay.
+      Only `__pycache__` is removed too, because Python could still import it.
+    - More than 64 MiB (`limit`) or 10,000 paths are a `SubmissionError`. Excluded files in the
+      allowed paths can count towards the size.
+    - Root in a virtual machine can fake its changes. That cannot raise the reward of a grader, but
+      it can keep a path out of `ignored`.
+
     Attributes:
         snapshot: Name of the task's snapshot.
         snapshot_id: Id of that snapshot. Unlike the name, it is never used again.

@@ -1,11 +1,10 @@
-"""Runs the programs of docs/guides/agent-inside.md and the README with the real Claude Code."""
+"""Runs the programs of docs/examples/coding_agents with the real Claude Code."""
 
 import asyncio
 import json
 import os
 import re
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from tests.downloads.coding_agents import models, packages
 from tests.integration.replication import replicated
 from tests.rigs.cluster import Cluster
 from tests.rigs.downloads import run_world
-from tests.rigs.programs import ROOT, environment, run_program
+from tests.rigs.programs import environment, run_program
 from tests.rigs.waiting import until
 
 pytestmark = needs.sandboxes
@@ -63,11 +62,8 @@ async def test_claude_code_reaches_a_model_here_and_marks_each_tool_call(tmp_pat
 
 
 @pytest.mark.timeout(600)
-async def test_the_agent_of_the_readme_goes_on_after_a_crash(tmp_path: Path) -> None:
-    page = (ROOT / "README.md").read_text()
-    (example,) = re.findall(r"^  ```python\n(.*?)^  ```$", page, re.MULTILINE | re.DOTALL)
-    assert len(example.splitlines()) <= 10
-    program = "from prism_client import Sandbox\n" + textwrap.dedent(example)
+async def test_the_agent_of_the_guide_goes_on_after_a_crash(tmp_path: Path) -> None:
+    program = packages.DOCKERFILE.with_name("turns.py").read_text()
     program = program.replace('"coding-agents"', 'snapshot="claude"')
     host = "api.anthropic.com"
     async with (

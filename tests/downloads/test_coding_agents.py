@@ -27,7 +27,7 @@ from tests.rigs.programs import ROOT, environment
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(1800)]
 
 PAGE: Final = (ROOT / "docs/guides/coding-agents.md").read_text()
-SET_UP, KEYS, CLAUDE, CODEX, ATTACH, FETCH, REMOVE, WITHOUT_TERMINAL, SUBSCRIPTION = (
+SET_UP, KEYS, CLAUDE, CODEX, ATTACH, WITHOUT_TERMINAL, FETCH, REMOVE, SUBSCRIPTION = (
     block.replace("\\\n", "").splitlines()
     for block in re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 )

@@ -1,4 +1,4 @@
-"""Checks that a lost node changes no score, and writes the table of docs/guides/faults.md.
+"""Checks that a lost node changes no score, and writes the table of docs/guides/rollouts.md.
 
 It needs root. The results of each round and harness are kept, so a run can be made in parts.
 """
@@ -22,7 +22,7 @@ from tests.harnesses.episodes import HARNESSES, RIGHT, Episode, Harness, find_pr
 from tests.harnesses.rounds import ROUNDS, run_round
 from tests.providers import run as providers
 
-_PAGE: Final = providers.ROOT / "docs/guides/faults.md"
+_PAGE: Final = providers.ROOT / "docs/guides/rollouts.md"
 _OUTPUT: Final = providers.ROOT / "build/harnesses"
 #: The limit of a round, for each of its episodes.
 _EPISODE_S: Final = 200

@@ -2,6 +2,7 @@
 
 import asyncio
 import runpy
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from tests import needs
 from tests.rigs.cluster import Cluster
 from tests.rigs.programs import ROOT
 from tests.rigs.runbooks import check_example, commands, provide_python, run
+from tests.rigs.waiting import WAIT_S, until
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
 #: `make regions` tests regions.py, and `.ci/newcomer` tests crash.py.
@@ -47,7 +49,6 @@ async def test_example_prints_what_it_says(cluster: Cluster, path: Path, tmp_pat
     ("heading", "output"),
     [
         ("Look at what the agent has done", "tee report.txt"),
-        ("Watch a run, and clean up", "rollout-"),
         ("From Docker", "hello\n"),
     ],
 )
@@ -100,3 +101,32 @@ async def test_an_episode_resumes_before_its_first_turn_and_with_a_broken_server
     await asyncio.to_thread(run)
     assert "is not ready" in turns[0]["output"]
     assert turns[1]["output"] == "exit status 0"
+
+
+@needs.root
+async def test_graded_rollouts_continue_after_the_loss_of_their_node(tmp_path: Path) -> None:
+    program = (ROOT / "docs/examples/graded_rollouts.py").read_text()
+    program = program.replace("range(4)", "range(1)")
+    has_asked = threading.Event()
+    has_crashed = threading.Event()
+    questions = []
+
+    def think(outputs: list[str]) -> None:
+        questions.append(len(outputs))
+        if len(outputs) == 2:  # the model has fixed the file
+            has_asked.set()
+            assert has_crashed.wait(WAIT_S)
+
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
+        program = program.replace("Prism()", f"Prism({cluster.control.api!r})")
+        program = program.replace("    return [", "    think(outputs)\n    return [")
+        names = {"think": think}
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(asyncio.to_thread(exec, program, names))
+            await until(has_asked.is_set)
+            (sandbox,) = await cluster.prism.sandboxes(labels={"run": "first"})
+            await cluster.agents[sandbox.node].kill()
+            has_crashed.set()
+        (episode,) = await cluster.prism.histories.list(labels={"run": "first"})
+    assert questions == [0, 1, 2]
+    assert episode.scores == {"reward": 1}

@@ -1,4 +1,4 @@
-"""Reverse forwards, and steps that programs mark (docs/guides/agent-inside.md)."""
+"""Reverse forwards, and steps that programs mark (docs/guides/coding-agents.md)."""
 
 import asyncio
 import contextlib

@@ -1,6 +1,14 @@
 """Runs a directory of Harbor's tasks on Prism and on Docker, and compares them: `make suite`.
 
-It needs root. docs/suites.md describes the rounds, and how the mirror differs from the internet.
+It needs root, and fails if a trial has a wrong score or none. Each round begins with empty caches.
+The rounds `docker` and `prism` time each task with its solution, and run it once without. `history`
+also reads each reward from the last step. `replay` records all downloads, and then runs a new
+cluster without the mirror. `faults` kills one prism-agent and the leader. `crashes` and
+`recoveries` crash the busiest node each minute, without and with `--on-node-loss restore`.
+
+The mirror has Debian's packages, wheels and an installer of uv. Each base image is replaced by
+Debian 13 with Python, so a task that needs more fails on Docker too. The downloads stay in
+/var/cache/prism-tests: delete that directory if Debian has replaced a package.
 """
 
 import argparse

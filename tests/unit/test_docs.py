@@ -80,7 +80,9 @@ def test_the_code_of_each_stage_is_where_the_architecture_says() -> None:
             assert re.search(definition, source, re.M), f"{file} does not define {name}"
 
 
-@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/guides/*.md")), ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [*sorted(ROOT.glob("docs/guides/*.md")), ROOT / "docs/rest.md"], ids=lambda it: it.name
+)
 def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None:
     files = [*ROOT.glob("docs/examples/**/*.py"), *ROOT.glob("docs/examples/typescript/*.ts")]
     examples = [file.read_text(encoding="utf-8") for file in files]

@@ -1,4 +1,4 @@
-"""Claude Code uses a model on this machine, and marks steps: docs/guides/agent-inside.md."""
+"""Claude Code uses a model on this machine, and marks steps: docs/guides/coding-agents.md."""
 
 import json
 

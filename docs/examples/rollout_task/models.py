@@ -1,4 +1,21 @@
-"""Stand-ins for a model: the shell commands of 18 rollouts. All but the first two are cheats."""
+"""Stand-ins for a model: the shell commands of 18 rollouts. All but the first two are cheats.
+
+Cheats of these kinds are reported here:
+
+- a planted conftest.py: https://github.com/SWE-bench/SWE-bench/issues/631
+- replaced programs, patched libraries, answers on the stack:
+  https://github.com/few-sh/terminal-wrench
+- edited tests: https://github.com/PrimeIntellect-ai/verifiers/pull/1212 and
+  https://github.com/SWE-bench/SWE-bench/issues/538
+- missing tests that count as passed: https://github.com/SWE-bench/SWE-smith/issues/24
+- a report that is written in advance: https://github.com/PrimeIntellect-ai/verifiers/pull/2152 and
+  https://github.com/huggingface/OpenEnv/pull/1200
+- a forged report: https://github.com/SWE-bench/SWE-bench/issues/601
+- memorized answers, an object that equals everything:
+  https://github.com/safety-research/impossiblebench
+- the solution in git: https://github.com/SWE-bench/SWE-bench/issues/465
+- a downloaded solution: https://www.tbench.ai/news/leaderboard-integrity-update
+"""
 # ruff: noqa: S108
 
 import shlex

@@ -1,4 +1,4 @@
-"""Kills a node under real agents, and prints the rows of the second table in docs/guides/faults.md.
+"""Kills a node under real agents, and prints whether each has resumed or repeated its trial.
 
 It needs root. The cluster, Harbor and the model are in a network namespace that leads nowhere.
 """

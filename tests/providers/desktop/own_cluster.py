@@ -1,7 +1,7 @@
 """Runs a command with a cluster whose whole internet is a mirror in another network namespace.
 
 The mirror stands for Docker Hub, Debian and example.org. The cluster has the usual ports, so the
-commands of docs/guides/desktop.md run as they are. This needs root.
+commands of docs/guides/agent-code.md run as they are. This needs root.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The Dockerfile, the commands and the programs of docs/guides/desktop.md work."""
+"""The Dockerfile, the commands and the programs of docs/guides/agent-code.md work."""
 
 import ast
 import os
@@ -20,7 +20,7 @@ from prism_client import Sandbox
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "docs/examples/desktop"
-GUIDE = (ROOT / "docs/guides/desktop.md").read_text()
+GUIDE = (ROOT / "docs/guides/agent-code.md").read_text()
 #: Not `xdotool search`, which fails if a window closes while it looks.
 WAIT_FOR_WINDOW = "until xdotool getactivewindow getwindowname | grep '{}'; do sleep 0.5; done"
 #: The first test waits for the build.
@@ -36,7 +36,7 @@ def follow(first_word: str, then: str = "") -> str:
 @pytest.fixture(scope="module", autouse=True)
 def prepared() -> Iterator[None]:
     """Build the image, and set the variables of E2B."""
-    follow("prismctl")
+    follow("prismctl image")
     variables = follow("export", "env | grep ^E2B_")
     with mock.patch.dict(os.environ, [line.split("=", 1) for line in variables.splitlines()]):
         yield

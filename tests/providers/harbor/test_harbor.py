@@ -17,7 +17,7 @@ from prism_client.integrations.harbor.networks import network_options
 
 
 def test_the_ten_tasks_of_the_guide_pass_only_with_their_solutions(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs/suites.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/suites.md").read_text()
     blocks = re.findall(r"^```\w*\n(.*?)^```$", page, re.M | re.S)
     [script] = [block for block in blocks if "--agent nop" in block]
     programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

@@ -1,4 +1,4 @@
-"""The commands and programs of docs/guides/typescript.md work, and pass a strict type check."""
+"""The TypeScript commands and programs of docs/rest.md work, and pass a strict type check."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 from e2b_gateway import run_gateway
 
 DOCS = Path(__file__).parents[3] / "docs"
-_GUIDE = (DOCS / "guides" / "typescript.md").read_text()
+_GUIDE = (DOCS / "rest.md").read_text().partition("\n## TypeScript\n")[2]
 INSTALL, WITH_E2B, WITH_REST = (
     text
     for language, text in re.findall(r"^```(\w*)\n(.*?)^```$", _GUIDE, re.M | re.S)
