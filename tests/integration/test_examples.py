@@ -11,7 +11,9 @@ import pytest_asyncio
 
 from prism_client import Prism
 from tests import needs
+from tests.integration.replication import replicated
 from tests.rigs.cluster import Cluster
+from tests.rigs.faults import kill_node
 from tests.rigs.programs import ROOT
 from tests.rigs.runbooks import check_example, commands, provide_python, run
 from tests.rigs.waiting import WAIT_S, until
@@ -125,8 +127,11 @@ async def test_graded_rollouts_continue_after_the_loss_of_their_node(tmp_path: P
             tasks.create_task(asyncio.to_thread(exec, program, names))
             await until(has_asked.is_set)
             (sandbox,) = await cluster.prism.sandboxes(labels={"run": "first"})
-            await cluster.agents[sandbox.node].kill()
+            # The task's snapshot gets its second copy in the background.
+            await replicated(cluster.prism, await cluster.prism.connect(sandbox.id))
+            await kill_node(cluster.agents[sandbox.node])
             has_crashed.set()
         (episode,) = await cluster.prism.histories.list(labels={"run": "first"})
     assert questions == [0, 1, 2]
+    assert episode.recoveries == 1
     assert episode.scores == {"reward": 1}
