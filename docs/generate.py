@@ -1,9 +1,8 @@
-"""Writes docs/cli.md and docs/configuration.md from the commands themselves: `make docs`.
+"""Writes the reference from the product's own tables: `make docs`.
 
-It also writes the table in docs/sandboxes/runtimes.md, from what the runtimes declare, and the
-table in docs/reasons.md.
-
-`tests/unit/test_docs.py` fails when a page no longer matches its commands.
+docs/cli.md and docs/configuration.md come wholly from the commands. Other pages begin with their
+own text, and a comment marks where their generated part begins. Marked numbers are updated on all
+pages. `tests/unit/test_docs.py` fails when a page is out of date.
 """
 
 import re
@@ -14,6 +13,9 @@ from typing import Final
 
 import click
 
+from docs.generators.api import call_entries, message_entries
+from docs.generators.numbers import update_numbers
+from docs.generators.options import option_entries
 from prism_agent.main import command as agent_command
 from prism_agent.runtime.registry import RUNTIMES, VARIANTS, names_with_programs
 from prism_cli.app import app
@@ -27,12 +29,15 @@ DOCS: Final = Path(__file__).parent
 _NOTE: Final = "<!-- Written by `make docs` from the commands. Do not edit by hand. -->"
 _TABLE_NOTE: Final = "<!-- `make docs` writes this table from what the runtimes declare. -->\n\n"
 _REASONS_NOTE: Final = "<!-- `make docs` writes this table from prism_contract/reasons.py. -->\n\n"
+_OPTIONS_NOTE: Final = "<!-- `make docs` writes the rest from the table of options. -->\n\n"
+_CALLS_NOTE: Final = "<!-- `make docs` writes the rest from the services of the protos. -->\n\n"
+_MESSAGES_NOTE: Final = "<!-- `make docs` writes the rest from the messages of the protos. -->\n\n"
 _CLI_INTRO: Final = """\
 # CLI reference
 
 `prismctl` is the command line of Prism. This page lists every command with its options and examples,
-as `prismctl COMMAND --help` shows them. [Working with sandboxes](sandboxes/README.md) explains terminals,
-copying files, limits and networks.
+as `prismctl COMMAND --help` shows them. [Options of a sandbox](options.md) has the same options
+with their names in the SDK and in files.
 
 Exit status: 0 success, 1 failure, 2 wrong usage or a wrong value.
 `run`, `exec`, `shell` and `attach` are like `docker run`:
@@ -240,8 +245,8 @@ def _default(option: click.Option) -> tuple[str, str]:
     return text, f"`{value.lower() if option.type is click.BOOL else value}`"
 
 
-def runtimes_page() -> str:
-    """Return docs/sandboxes/runtimes.md with a current table of what each runtime can do."""
+def _runtimes_table() -> str:
+    """Return the table of what each runtime can do."""
     kinds = {f"`{kind.name}`": kind for kind in RUNTIMES if kind.name in names_with_programs()}
     kinds |= VARIANTS
     rows = [["", "capability", *kinds], ["---"] * (2 + len(kinds))]
@@ -251,31 +256,57 @@ def runtimes_page() -> str:
             answer = "yes" if capability in kind.capabilities else "no"
             note = kind.notes.get(capability)
             rows[-1].append(f"{answer}: {note}" if note else answer)
-    table = "".join(f"| {' | '.join(map(_cell, row))} |\n" for row in rows)
-    page = (DOCS / "sandboxes/runtimes.md").read_text(encoding="utf-8")
-    before, note, rest = page.partition(_TABLE_NOTE)
-    _, _, after = rest.partition("\n\n")
-    return f"{before}{note}{table}\n{after}"
+    return "".join(f"| {' | '.join(map(_cell, row))} |\n" for row in rows)
 
 
-def reasons_page() -> str:
-    """Return docs/reasons.md with a current table of the reasons."""
+def _reasons_table() -> str:
     lines = ["| reason | origin | status | retry |", "|---|---|---|---|"]
     for reason, row in sorted(REASONS.items()):
         others = sorted(each.removeprefix("or_") for each in row.traits if each.startswith("or_"))
         origin = row.origin + (f" (or {', or '.join(others)})" if others else "")
         status = f"`{row.status}`" if row.status else ""
         lines.append(f"| `{reason}` | {origin} | {status} | {row.retry or ''} |")
-    page = (DOCS / "reasons.md").read_text(encoding="utf-8")
-    return page.partition(_REASONS_NOTE)[0] + _REASONS_NOTE + "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n"
 
 
 def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 
+def current_pages() -> dict[Path, str]:
+    """Return the text that each page of the repository must have."""
+    files = (*DOCS.parent.glob("*.md"), *DOCS.rglob("*.md"))
+    pages = {file: update_numbers(file.read_text(encoding="utf-8")) for file in files}
+    pages[DOCS / "cli.md"] = cli_page()
+    pages[DOCS / "configuration.md"] = configuration_page()
+    endings = {
+        _OPTIONS_NOTE: option_entries(dict(walk(app, ()))["sandbox", "create"]),
+        _REASONS_NOTE: _reasons_table(),
+        _CALLS_NOTE: call_entries(),
+        _MESSAGES_NOTE: message_entries(),
+    }
+    for note, ending in endings.items():
+        file = _find_page(pages, note)
+        pages[file] = pages[file].partition(note)[0] + note + ending
+    file = _find_page(pages, _TABLE_NOTE)
+    before, _, rest = pages[file].partition(_TABLE_NOTE)
+    _, _, after = rest.partition("\n\n")
+    pages[file] = f"{before}{_TABLE_NOTE}{_runtimes_table()}\n{after}"
+    return pages
+
+
+def _find_page(pages: dict[Path, str], note: str) -> Path:
+    files = [file for file, text in pages.items() if note in text]
+    if len(files) != 1:
+        raise SystemExit(f"docs: {len(files)} pages have {note.strip()}, but one must have it")
+    return files[0]
+
+
+def main() -> None:
+    for file, text in current_pages().items():
+        if not file.exists() or file.read_text(encoding="utf-8") != text:
+            file.write_text(text, encoding="utf-8")
+
+
 if __name__ == "__main__":
-    (DOCS / "cli.md").write_text(cli_page(), encoding="utf-8")
-    (DOCS / "configuration.md").write_text(configuration_page(), encoding="utf-8")
-    (DOCS / "reasons.md").write_text(reasons_page(), encoding="utf-8")
-    (DOCS / "sandboxes/runtimes.md").write_text(runtimes_page(), encoding="utf-8")
+    main()

@@ -14,18 +14,17 @@ from importlib import metadata
 from pathlib import Path
 
 from deploy.site import references
+from prism_gateway.rest.openapi import describe_api
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "site"
 _LINK = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+")
 #: A row of a table that begins with a link to a page. In a README, it is an entry of the menu.
 _ENTRY = re.compile(r"^\| \[([^\]]+)\]\(([^)#]+\.md)\) \|", re.M)
-#: The references follow this row of the front page.
-_LAST_ROW = re.compile(r"^\| \[CLI reference\].*\n", re.M)
-_REFERENCES = """\
-| [SDK reference](reference/sdk.md) | every class, method and error of the Python SDK |
-| [REST reference](reference/rest.md) | every path with its fields and answers |
-"""
+#: The reference of the SDK follows this row of the front page.
+_LAST_ROW = re.compile(r"^\| \[[^\]]+\]\(cli\.md\).*\n", re.M)
+_SDK_ROW = "| [SDK reference](reference/sdk.md) | every class, method and error of the SDK |\n"
+_OPENAPI = "\n## OpenAPI\n\nThe same description for programs is {download}`openapi.json`.\n"
 _ORPHAN = "---\norphan: true\n---\n\n"
 _LANGUAGES = {".py": "python", ".h": "c", ".c": "c", ".toml": "toml", ".yaml": "yaml", ".sh": "sh"}
 
@@ -48,7 +47,7 @@ def collect(root: Path) -> dict[str, str]:
         text, linked = _convert_links(root, path, _as_markdown(root, path))
         waiting += linked
         if path == "docs/README.md":
-            text = _LAST_ROW.sub(lambda row: row[0] + _REFERENCES, text)
+            text = _LAST_ROW.sub(lambda row: row[0] + _SDK_ROW, text)
         if path.endswith("README.md"):
             text += "".join(_menus(text))
         elif path.startswith("docs/adr/") or not path.endswith(".md"):
@@ -123,8 +122,10 @@ def main() -> int:
     for folder in (source, html):
         shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(ROOT / "docs" / "images", source / "images")
-    written = references.sdk_pages() | references.rest_pages()
-    pages = collect(ROOT) | {f"reference/{name}": text for name, text in written.items()}
+    pages = collect(ROOT)
+    pages |= {f"reference/{name}": text for name, text in references.sdk_pages().items()}
+    pages["api.md"] += _OPENAPI
+    (source / "openapi.json").write_bytes(describe_api())
     for path, text in pages.items():
         (source / path).parent.mkdir(parents=True, exist_ok=True)
         (source / path).write_text(text, encoding="utf-8")

@@ -3,7 +3,7 @@ var Scorer = {
   // Most people search for how to do something. So guides come first, references next, and decisions last.
   score: ([page, , , , score]) => {
     if (/^(adr\/|CHANGELOG)/.test(page)) return score / 100;
-    if (/^(files\/|reference\/rest|(architecture|benchmarks|cli|configuration|index)$)/.test(page)) return score / 4;
+    if (/^(files\/|(api|api-messages|architecture|benchmarks|cli|configuration|index|limits|options)$)/.test(page)) return score / 4;
     return page.startsWith("reference/") ? score / 2 : score;
   },
   objNameMatch: 11,

@@ -112,10 +112,10 @@ class SandboxOptions(StageOptions, total=False):
             program. Default: never.
         idle_timeout: Time without a command, a file call or a connection to a port, after which
             `on_idle` happens. A server that only listens does not count. Default: never.
-        on_idle: "delete", the default, which waits for all running commands. Or "stop", which keeps
-            the files, or "pause", which also keeps the programs. These two do not wait for the
+        on_idle: What happens after `idle_timeout`. "delete" waits for all running commands. "stop"
+            keeps the files, and "pause" also keeps the programs. These two do not wait for the
             start command, background commands or silent connections, and the next call wakes the
-            sandbox.
+            sandbox. Default: "delete".
         allow: Addresses that the sandbox may connect to, such as "203.0.113.0/24:443".
         allow_dns: Names that the sandbox may look up and connect to, such as "*.example.org:443".
         downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.
@@ -167,12 +167,12 @@ class SandboxOptions(StageOptions, total=False):
         on_preemption: What happens if this sandbox is preempted: "keep" ends its programs, keeps
             its files, and starts it again when its node has capacity; "requeue" creates it again on
             any node, without its files; "delete" deletes it. Default: "keep".
-        on_node_loss: What happens if the node of the sandbox is lost: "lost" ends the sandbox,
-            "reschedule" creates it again on another node, without its files. With "restore" it goes
-            on there, and calls only take longer. Default: PRISM_ON_NODE_LOSS, then the project's
-            setting.
-        repeat_with_network: With "restore", an interrupted command runs again even if the sandbox
-            can reach other machines. Default: whether PRISM_REPEAT_WITH_NETWORK is 1.
+        on_node_loss: What happens if the node of the sandbox is lost: With "lost", the sandbox is
+            in the state LOST until its node returns. "reschedule" creates it again on another node,
+            without its files. With "restore" it continues there with its files, and calls wait for
+            that. Default: PRISM_ON_NODE_LOSS, then the project's setting.
+        repeat_with_network: With `on_node_loss="restore"`, an interrupted command runs again even
+            if the sandbox can reach other machines. Default: on if PRISM_REPEAT_WITH_NETWORK is 1.
         history: Record a history: each command and each file operation that writes, with the
             resulting files. The value says how long the history is kept after the sandbox is
             deleted, such as "7d"; see `Prism.history`. 0 records nothing. Default: PRISM_HISTORY,
@@ -189,10 +189,10 @@ class SandboxOptions(StageOptions, total=False):
             restore, and in each copy.
         ready_check: With `start_command`: a port that must accept connections, or a shell command
             that must succeed. After each start, commands and connections wait for that.
-        ready_timeout: How long they wait. Then commands fail once with the reason SERVER_NOT_READY.
-            Default: 60 s.
+        ready_timeout: How long commands wait for `ready_check`. Then they fail once with the reason
+            SERVER_NOT_READY. Default: 60 s.
         stateless: With `start_command`: its restart is harmless, so a recovery from the loss of a
-            node may hide it. Otherwise each recovery raises one `SandboxRestoredError`.
+            node need not report it. Otherwise each recovery raises one `SandboxRestoredError`.
         public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
             URL from `url`, or a token.
         wake_on_request: Resume or start a paused or stopped sandbox when a request arrives for one

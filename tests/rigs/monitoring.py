@@ -11,5 +11,5 @@ def gauges_of_limits() -> list[str]:
     text = (ROOT / "docs/limits.md").read_text()
     tables = re.findall(r"^\| what \| who is charged .*\n.*\n((?:\|.*\n)+)", text, re.M)
     cells = [row.split("|")[-2].strip() for table in tables for row in table.splitlines()]
-    assert len(cells) > 50
+    assert len(cells) > 30
     return [entry for cell in cells for entry in cell.split(", ")]

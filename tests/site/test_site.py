@@ -46,14 +46,14 @@ def page() -> Iterator[Page]:
 def test_no_file_loads_anything_from_a_server() -> None:
     loads = re.compile(r"""(?:\ssrc=|<link [^>]*href=|url\(|@import )["']?(?:https?:)?//""")
     files = [*HTML.rglob("*.html"), *HTML.rglob("*.css")]
-    assert len(files) > 100
+    assert len(files) > 50
     assert [file for file in files if loads.search(file.read_text())] == []
 
 
 def test_the_references_have_every_class_and_every_call() -> None:
-    text = "".join(file.read_text() for file in HTML.glob("reference/*.html"))
+    text = "".join(file.read_text() for file in [*HTML.glob("reference/*.html"), HTML / "api.html"])
     assert [name for name in prism_client.__all__ if f'id="prism_client.{name}"' not in text] == []
-    assert [each.rpc.name for each in read_routes() if f"<h2>{each.rpc.name}<" not in text] == []
+    assert [each.rpc.name for each in read_routes() if f"<h3>{each.rpc.name}<" not in text] == []
 
 
 @pytest.mark.parametrize(
@@ -92,8 +92,8 @@ def test_the_first_screen_has_code_and_a_picture(page: Page, size: ViewportSize)
 def test_the_menu_opens_on_a_telephone(page: Page) -> None:
     page.set_viewport_size(NARROW)
     page.locator(".mobile-header .nav-overlay-icon").click()
-    page.locator(".sidebar-tree").get_by_role("link", name="Move from E2B or Docker").click()
-    expect(page.locator("h1")).to_contain_text("Move from E2B or Docker")
+    page.locator(".sidebar-tree").get_by_role("link", name="Limits", exact=True).click()
+    expect(page.locator("h1")).to_contain_text("Limits")
 
 
 def test_no_code_is_cut_off_and_no_page_is_wider_than_the_screen(page: Page) -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from deploy.site import build as site
 from docs import generate
+from docs.generators.numbers import update_numbers
+from prism_gateway.rest.routes import read_routes
 from tests import needs
 from tests.rigs.programs import run_program
 from tests.unit.pages import PAGES, ROOT
@@ -20,18 +22,28 @@ def _anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize(
-    ("name", "write"),
-    [
-        ("cli.md", generate.cli_page),
-        ("configuration.md", generate.configuration_page),
-        ("reasons.md", generate.reasons_page),
-        ("sandboxes/runtimes.md", generate.runtimes_page),
-    ],
-)
-def test_a_generated_page_is_current(name: str, write) -> None:
-    page = (ROOT / "docs" / name).read_text(encoding="utf-8")
-    assert page == write(), f"docs/{name} is out of date: run `make docs`"
+def test_the_generated_pages_are_current() -> None:
+    pages = generate.current_pages()
+    stale = [file.name for file, text in pages.items() if file.read_text(encoding="utf-8") != text]
+    assert not stale, "run `make docs`"
+
+
+def test_a_marked_number_gets_the_value_of_the_code() -> None:
+    text = "2, 1,024 KiB<!--RING_BYTES--> and 7<!--UNKNOWN-->"
+    assert update_numbers(text) == "2, 16 MiB<!--RING_BYTES--> and 7<!--UNKNOWN-->"
+
+
+def test_each_number_in_the_tables_of_limits_comes_from_the_code() -> None:
+    rows = re.findall(r"^\|.*", (ROOT / "docs/limits.md").read_text(encoding="utf-8"), re.M)
+    other = r"\d[\d,.]*(?: \w+)?<!--\w+-->|`.*?`|\]\(.*?\)|E2B|Linux [\d.]+|cgroup v\d"
+    assert not [row for row in rows if re.search(r"\d", re.sub(other, "", row))]
+
+
+def test_the_index_of_the_api_has_each_call_with_an_anchor_of_its_own() -> None:
+    text = (ROOT / "docs/api.md").read_text(encoding="utf-8")
+    headings = [each.lower() for each in re.findall(r"^#+ (.*)", text, re.M)]
+    assert len(headings) == len(set(headings))
+    assert not [each for each in read_routes() if f"](#{each.rpc.name.lower()})" not in text]
 
 
 def test_each_decision_has_a_number_of_its_own() -> None:

@@ -1,0 +1,1 @@
+"""The parts of `make docs` that docs/generate.py calls."""
