@@ -28,7 +28,7 @@ Think = Callable[[int], Awaitable[object]]
 
 @dataclass(frozen=True)
 class Harness:
-    """A row of the table. `name` is that of its page, and of its function in `players`.
+    """A row of the table. `name` is that of its function in `players`.
 
     Attributes:
         errors: The exceptions with which it reports a fault. Empty if it repeats by itself.

@@ -94,8 +94,28 @@ async def _run(
     return has_passed
 
 
+#: Where the manual describes each harness.
+_PAGES: Final = {
+    "sdk": "../sdk.md",
+    "deepagents": "../integrations/frameworks.md#deep-agents-and-langchain",
+    "docker": "../integrations/docker.md",
+    "e2b": "../integrations/e2b.md",
+    "harbor": "../integrations/harnesses.md#harbor",
+    "inspect_ai": "../integrations/harnesses.md#inspect",
+    "mcp": "../integrations/editors.md#mcp",
+    "mini_swe_agent": "../integrations/harnesses.md#mini-swe-agent",
+    "nemo_gym": "../integrations/harnesses.md#nemo-gym",
+    "openai_agents": "../integrations/frameworks.md#openai-agents-sdk",
+    "sandbox_fusion": "../integrations/harnesses.md#sandboxfusion",
+    "smolagents": "../integrations/frameworks.md#smolagents",
+    "ssh": "../integrations/editors.md#ssh",
+    "swe_rex": "../integrations/harnesses.md#swe-rex",
+    "verifiers": "../integrations/harnesses.md#verifiers",
+}
+
+
 def _row(harness: Harness) -> str:
-    page = "../sdk.md" if harness.name == "sdk" else f"../integrations/{harness.name}.md"
+    page = _PAGES[harness.name]
     reaction = "raises an error" if harness.errors else "repeats"
     cells = [f"[{harness.title}]({page})", reaction if harness.can_tell else "**cannot tell**"]
     usual = [it.score for it in _load("calm", harness)]

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "moving.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "integrations" / "e2b.md"
 
 
 def test_three_variables_lead_a_program_of_e2b_to_the_cluster(gateway: str) -> None:

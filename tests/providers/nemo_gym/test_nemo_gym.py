@@ -20,7 +20,7 @@ from e2b_gateway import count_sandboxes, import_image, run_gateway
 from prism_client import Prism
 from tests.rigs import image_builder
 
-PAGE = Path(__file__).parents[3] / "docs/integrations/nemo_gym.md"
+PAGE = Path(__file__).parents[3] / "docs/integrations/harnesses.md"
 TOOL = "stateful_python_code_exec"
 SERVERS = (
     "resources_servers/litmus_agent",
@@ -98,7 +98,8 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def examples(image: str) -> list[dict]:
     """Return the configuration of the documentation, and its settings for E2B."""
-    blocks = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.S)
+    section = PAGE.read_text().partition("\n## NeMo Gym\n")[2].partition("\n## ")[0]
+    blocks = re.findall(r"```yaml\n(.*?)```", section, re.S)
     return [yaml.safe_load(each.replace("python:3.12-slim", image)) for each in blocks]
 
 

@@ -27,8 +27,8 @@ def solve(messages: list[Message]) -> Message:
 
 
 def test_the_example_of_the_documentation(tmp_path: Path, address: str, image: str) -> None:
-    page = (HERE.parents[2] / "docs/integrations/verifiers.md").read_text()
-    config = re.search(r"```toml\n(.*?)```", page, re.S)[1]
+    page = (HERE.parents[2] / "docs/integrations/harnesses.md").read_text()
+    config = re.search(r"```toml\n(.*?)```", page.partition("\n## verifiers\n")[2], re.S)[1]
     (tmp_path / "prism.toml").write_text(
         config.replace("10.0.0.5", address).replace("python:3.12-slim", image)
     )
