@@ -84,7 +84,7 @@ def _role(route: Route) -> str:
 
 
 def _retry_class(route: Route) -> str:
-    name = retry_pb2.RetryClass.Name(retry_class(route.new_request()))
+    name = retry_pb2.RetryClass.DESCRIPTOR.values_by_number[retry_class(route.new_request())].name
     return f"`{name.removeprefix('RETRY_CLASS_').lower()}`"
 
 
