@@ -15,7 +15,7 @@ def mcp(settings: Settings) -> None:
     """Serve MCP on standard input and output.
 
     Editors and agents start this command to get tools that run code in sandboxes. Their
-    configuration is on the page docs/integrations/mcp.md.
+    configuration is on the page docs/integrations/editors.md#mcp.
     """
     import asyncio
 

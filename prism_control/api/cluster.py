@@ -67,7 +67,7 @@ _ERRORS_OF_WATCH: Final = frozenset(
 _NO_FINDINGS: Final = cluster_pb2.Finding(
     topic="Protection",
     text="unknown, like speed and disks, because no leader answers",
-    runbook="docs/operations/alerts.md#prismnoleader",
+    runbook="docs/operations/monitoring.md#prismnoleader",
 )
 
 

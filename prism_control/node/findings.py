@@ -57,7 +57,7 @@ class MissingReplicas(NamedTuple):
 
 
 def _finding(topic: str, text: str, alert: str = "", *, is_problem: bool = True) -> Finding:
-    runbook = f"docs/operations/alerts.md#{alert.lower()}" if alert and is_problem else ""
+    runbook = f"docs/operations/monitoring.md#{alert.lower()}" if alert and is_problem else ""
     return Finding(topic=topic, text=text, runbook=runbook)
 
 

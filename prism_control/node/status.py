@@ -138,7 +138,7 @@ class NodeStatus:
         if self._driver.is_ready_leader and (unreadable := self._cipher.explain_unreadable()):
             warnings.append(
                 f"{unreadable}; the log of the leader names them; if the key is lost, store them "
-                "again: see `If the key is lost` in docs/operations/keys.md"
+                "again: see `If the key is lost` in docs/operations/access.md"
             )
         return warnings
 

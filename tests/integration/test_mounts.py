@@ -1,4 +1,4 @@
-"""Sandboxes mount images and snapshots read-only, on any node (docs/mounts.md)."""
+"""Sandboxes mount images and snapshots read-only, on any node (docs/sandboxes/volumes.md#mount-an-image-or-a-snapshot)."""
 
 import asyncio
 import os

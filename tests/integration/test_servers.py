@@ -1,4 +1,4 @@
-"""Servers come back, and lost programs have names (docs/sandboxes/servers.md)."""
+"""Servers come back, and lost programs have names (docs/sandboxes/workspaces.md#servers)."""
 
 import asyncio
 import contextlib

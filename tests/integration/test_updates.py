@@ -1,4 +1,4 @@
-"""An update changes the start command and the idle timeout (docs/sandboxes/servers.md)."""
+"""An update changes the start command and the idle timeout (docs/sandboxes/workspaces.md#servers)."""
 
 import asyncio
 from contextlib import aclosing

@@ -1,4 +1,4 @@
-# docs/operations/kubernetes.md describes the installation, upgrades and repairs.
+# docs/operations/install.md#kubernetes describes the installation, upgrades and repairs.
 
 image:
   repository: registry.example.org/prism # your registry: `make image` builds the image
@@ -44,7 +44,7 @@ agent:
   resources:
     requests: {cpu: "1", memory: 2Gi}
   # Settings of container registries, as a TOML file. Those with private addresses, also in this Kubernetes cluster,
-  # need an entry: docs/operations/images.md#private-registries. New settings apply to new pods.
+  # need an entry: docs/operations/storage.md#private-registries. New settings apply to new pods.
   registries: ""
   #  [registry."registry.example.com:5000"]
   # Name of a secret whose keys become environment variables of the agents, such as the credentials for the flag
@@ -55,7 +55,7 @@ agent:
 # Agents that the cluster starts as pods when sandboxes wait, and stops afterwards. Each entry is a kind of them.
 # It has the settings of `agent`. Its nodeSelector and tolerations replace those of `agent`, and its resources and
 # flags are merged with them, key by key. If you remove an entry, its pods end with their sandboxes.
-# The image and a secret must be ready: docs/operations/providers.md#kubernetes.
+# The image and a secret must be ready: docs/operations/node-groups.md#kubernetes.
 nodeGroups: {}
 #  cpu: # prismctl node-group create cpu --provider kubernetes --option template=RELEASE-cpu --max 50
 #    nodeSelector: {pool: sandboxes}
