@@ -103,9 +103,9 @@ In a checkout, `make up` installs Prism and then runs this command.
 | `PRISM_AUTOSCALE` | 0 | 1: the cluster starts up to six more nodes when it needs them ([Node groups](operations/node-groups.md)) |
 | `PRISM_EGRESS` | 0, or as before | 1: sandboxes can get access to other machines (`--allow`, `--allow-dns`); needs `iproute2` and `nftables` |
 | `PRISM_PORT_BASE` | none | lowest port B: Raft uses B, the API B+10, nodes B+20, metrics B+30 and B+40, the gateway B+50 |
-| `PRISM_REGISTRIES` | a file of Prism | the [registries](operations/images.md#private-registries) on private addresses that nodes may use; the default has `localhost:5000` |
+| `PRISM_REGISTRIES` | a file of Prism | the [registries](operations/storage.md#private-registries) on private addresses that nodes may use; the default has `localhost:5000` |
 | `PRISM_RUN_DIR` | `~/.local/state/prism-cluster`; in a checkout outside of `/usr`, `.run` | directory of the cluster's data and logs; another one allows a second cluster |
-| `PRISM_VM` | `off`, or as before | `kvm` or `emulation`: the nodes also offer [virtual machines](virtual-machines.md); needs root |
+| `PRISM_VM` | `off`, or as before | `kvm` or `emulation`: the nodes also offer [virtual machines](sandboxes/runtimes.md#virtual-machines); needs root |
 | `PYTHON` | `/usr/bin/python3` | the Python (3.11 or newer) from which `make up` creates `.venv` |
 
 The daemons also get their own variables from the tables above, as in `PRISM_EGRESS=1 PRISM_PRIVATE_MODELS=10.0.0.0/24 prismctl up`.

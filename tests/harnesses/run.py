@@ -116,7 +116,7 @@ _PAGES: Final = {
 
 def _row(harness: Harness) -> str:
     page = _PAGES[harness.name]
-    reaction = "raises an error" if harness.errors else "repeats"
+    reaction = "raises an error" if harness.errors else "reruns the episode"
     cells = [f"[{harness.title}]({page})", reaction if harness.can_tell else "**cannot tell**"]
     usual = [it.score for it in _load("calm", harness)]
     for name in ("calm", "off", "on"):

@@ -1,4 +1,4 @@
-"""`Prism.watch` misses no change, also if a control node dies (docs/sandboxes/commands.md#watch-sandboxes)."""
+"""`Prism.watch` misses no change, also if a control node dies (docs/sandboxes/commands.md)."""
 
 import itertools
 from pathlib import Path

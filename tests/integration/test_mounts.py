@@ -1,4 +1,4 @@
-"""Sandboxes mount images and snapshots read-only, on any node (docs/sandboxes/volumes.md#mount-an-image-or-a-snapshot)."""
+"""Sandboxes mount images and snapshots read-only, on any node (docs/sandboxes/volumes.md)."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""An update changes the start command and the idle timeout (docs/sandboxes/workspaces.md#servers)."""
+"""An update changes the start command and the idle timeout (docs/sandboxes/workspaces.md)."""
 
 import asyncio
 from contextlib import aclosing

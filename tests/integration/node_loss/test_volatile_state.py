@@ -1,4 +1,4 @@
-"""What a recovery keeps and reports besides ordinary files (docs/sandboxes/workspaces.md#state-outside-the-disk)."""
+"""What a recovery keeps and reports besides ordinary files (docs/sandboxes/workspaces.md)."""
 
 import asyncio
 from functools import partial

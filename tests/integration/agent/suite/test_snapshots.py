@@ -66,7 +66,7 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
 async def test_a_diff_has_only_what_programs_have_changed(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
-    # A machine with the image `host` makes this mount point (docs/sandboxes/runtimes.md#virtual-machines).
+    # A machine with the image `host` makes this mount point.
     own = await agent.changed_paths(sandbox)
     assert all(it.startswith("/usr/lib/modules") for it in own)
     await write(agent, sandbox, "text")
