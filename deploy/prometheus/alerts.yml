@@ -1,4 +1,4 @@
-# Alerts for a Prism cluster. docs/operations/monitoring.md says what each one means, and what to do.
+# Alerts for a Prism cluster. docs/operations/monitoring.md explains each one, with its remedy.
 # Test them with: promtool test rules deploy/prometheus/alerts_test.yml
 groups:
   - name: prism
