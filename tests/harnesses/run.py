@@ -1,4 +1,4 @@
-"""Checks that a lost node changes no score, and writes the table of docs/guides/faults.md.
+"""Checks that a lost node changes no score, and writes the table of docs/guides/rollouts.md.
 
 It needs root. The results of each round and harness are kept, so a run can be made in parts.
 """
@@ -22,7 +22,7 @@ from tests.harnesses.episodes import HARNESSES, RIGHT, Episode, Harness, find_pr
 from tests.harnesses.rounds import ROUNDS, run_round
 from tests.providers import run as providers
 
-_PAGE: Final = providers.ROOT / "docs/guides/faults.md"
+_PAGE: Final = providers.ROOT / "docs/guides/rollouts.md"
 _OUTPUT: Final = providers.ROOT / "build/harnesses"
 #: The limit of a round, for each of its episodes.
 _EPISODE_S: Final = 200
@@ -94,9 +94,29 @@ async def _run(
     return has_passed
 
 
+#: Where the manual describes each harness.
+_PAGES: Final = {
+    "sdk": "../sdk.md",
+    "deepagents": "../integrations/frameworks.md#deep-agents-and-langchain",
+    "docker": "../integrations/docker.md",
+    "e2b": "../integrations/e2b.md",
+    "harbor": "../integrations/harnesses.md#harbor",
+    "inspect_ai": "../integrations/harnesses.md#inspect",
+    "mcp": "../integrations/editors.md#mcp",
+    "mini_swe_agent": "../integrations/harnesses.md#mini-swe-agent",
+    "nemo_gym": "../integrations/harnesses.md#nemo-gym",
+    "openai_agents": "../integrations/frameworks.md#openai-agents-sdk",
+    "sandbox_fusion": "../integrations/harnesses.md#sandboxfusion",
+    "smolagents": "../integrations/frameworks.md#smolagents",
+    "ssh": "../integrations/editors.md#ssh",
+    "swe_rex": "../integrations/harnesses.md#swe-rex",
+    "verifiers": "../integrations/harnesses.md#verifiers",
+}
+
+
 def _row(harness: Harness) -> str:
-    page = "../sdk.md" if harness.name == "sdk" else f"../integrations/{harness.name}.md"
-    reaction = "raises an error" if harness.errors else "repeats"
+    page = _PAGES[harness.name]
+    reaction = "raises an error" if harness.errors else "reruns the episode"
     cells = [f"[{harness.title}]({page})", reaction if harness.can_tell else "**cannot tell**"]
     usual = [it.score for it in _load("calm", harness)]
     for name in ("calm", "off", "on"):
