@@ -1,5 +1,4 @@
-# Prints the state of bash as code, for session.sh. The output of `declare` is not enough: it can have
-# local variables in the place of global ones, and code that means something else when it is loaded.
+# What session.sh needs in bash for each command.
 
 __prism_version=$((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1]))
 if ((__prism_version >= 404)); then
@@ -7,45 +6,35 @@ if ((__prism_version >= 404)); then
   __prism_inherited+=' IFS PS4'
 fi
 
-# Most commands need neither script, and parsing them takes as long as the start of bash.
-export -n __prism_jobs_script __prism_repairs_script
+# The options of a new shell, as saving sees them.
+shopt -s expand_aliases
+__prism_defaults=$SHELLOPTS/$BASHOPTS
+
+# Few commands need all of these scripts, and parsing them takes longer than the start of bash.
+export -n __prism_saving_script __prism_bash_saving_script __prism_jobs_script __prism_repairs_script
+
+# Evaluates the script $1 without the aliases of the user, and exports none of its functions.
+__prism_define() {
+  local __prism_aliases=-u
+  if shopt -q expand_aliases; then __prism_aliases=-s; fi
+  set +a
+  shopt -u expand_aliases
+  eval "$1"
+  shopt "$__prism_aliases" expand_aliases
+}
+
+__prism_load_saving() {
+  __prism_define "$__prism_saving_script$__prism_bash_saving_script"
+  __prism_saving_script= __prism_bash_saving_script= __prism_programs=
+}
 
 # Defines the functions of session_jobs.bash. Fails if there is no job for them.
 __prism_load_jobs() {
-  [ "$__prism_jobs_script" ] || return 0
+  [ -z "$__prism_has_jobs" ] || return 0
   [ "$!${__session_jobs[*]}${__session_processes[*]}" ] || return 1
-  shopt -u expand_aliases
-  eval "$__prism_jobs_script"
-  shopt "${__prism_aliases:--s}" expand_aliases
-  __prism_jobs_script=
+  __prism_define "$__prism_jobs_script"
+  __prism_has_jobs=yes
 }
-
-# Calls a function of session_repairs.bash. The aliases of the user must be gone.
-__prism_repair() {
-  eval "$__prism_repairs_script"
-  __prism_repairs_script=
-  "$@"
-}
-
-__prism_recover() {
-  unset -f builtin
-  builtin set +aekmuvx -f
-  builtin trap - DEBUG ERR RETURN
-  __session_arguments=("${@:2}")
-  __session_directories=("${DIRSTACK[@]:1}")
-  for __prism_name in "${__prism_builtin_list[@]}"; do
-    if builtin declare -F "$__prism_name"; then
-      builtin unset -f "$__prism_name"
-      __prism_lose "the function $__prism_name" "Prism needs the builtin of that name"
-    fi
-  done
-  # After an open `$(`, the parser of bash 5.2 corrupts memory. Another syntax error resets it.
-  ((__prism_status == 0 || __prism_version < 502)) || command eval ')'
-  # In POSIX mode, a subshell shows another value.
-  if shopt -q expand_aliases; then __prism_aliases=-s; else __prism_aliases=-u; fi
-  if __prism_load_jobs; then __prism_save_jobs; fi
-}
-__prism_builtin_list=($__prism_builtins)
 
 __prism_resume() {
   for ((__prism_index = ${#__session_directories[@]}; __prism_index--; )); do
@@ -54,127 +43,26 @@ __prism_resume() {
   if __prism_load_jobs; then __prism_resume_jobs; fi
 }
 
-# __prism_programs has the names that a plain command runs (see session.py). Such a command cannot
-# change this shell. This empties the variable if the command may need saving after all: a name is a
+# __prism_programs has the names that a plain command runs (see session.py). Such a command can change
+# only the directory of this shell. This prepares the saving for other commands, and also if a name is a
 # function or an alias, `set -k`, `set -x` or FUNCNEST is on, the file is not whole, or there are jobs.
 # Saving also ends `set -v`, which would print the trap for EXIT.
 __prism_check_programs() {
   case $__session_flags/$__session_nesting in *[kvx]* | */?*) __prism_programs= ;; esac
-  [ "$__prism_is_loaded" ] && [ "$__prism_jobs_script" ] || __prism_programs=
+  [ "$__prism_is_loaded" ] && [ -z "$__prism_has_jobs" ] || __prism_programs=
   for __prism_name in "${__prism_program_list[@]}"; do
     if declare -F "$__prism_name" || alias "$__prism_name"; then __prism_programs=; fi
   done >/dev/null
+  [ "$__prism_programs" ] || __prism_load_saving
 }
 __prism_program_list=($__prism_programs)
 
-# After a plain command, only the status can be new, or the directory can have another name.
-__prism_skip_saving() {
-  case $__prism_loaded in "$__prism_status$__prism_newline"*)
-    [ -f "$__prism_file:status" ] || [ ! "${PWD-}" -ef . ] || __prism_file=
-  esac
-}
-
-__prism_print_shell() {
-  command echo '__prism_options() {'
-  [ "$__prism_has_ended" ] || set +o
-  shopt -p
-  command echo "shopt $__prism_aliases expand_aliases"
-  alias -p
-  command echo '}'
-  command unalias -a
-  set -B
-  shopt -u nocasematch localvar_inherit localvar_unset
-  [ -z "$__prism_has_ended" ] || __prism_repair __prism_remove_locals
-  eval "__prism_omit $__prism_inherited" || return 1
-  # Functions come first, because the variable POSIXLY_CORRECT forbids some of their names.
-  __prism_print_functions && __prism_print_variables
-}
-
-# Sets the array __prism_lines to the lines of $1. IFS can be read-only, and `<<<` can write a file.
-__prism_split() {
-  if local IFS=$__prism_newline || [ -z "$1" ]; then __prism_lines=($1)
-  else command mapfile -t __prism_lines <<<"$1"
+# After a plain command, only the status, the directory or its name can be new. Usually none is.
+__prism_end_programs() {
+  if [[ -z $__prism_has_ended && $__prism_loaded == "$__prism_status$__prism_newline"* ]] &&
+    [ "${PWD-}$__prism_newline${OLDPWD-}" = "${__prism_entered-}" ] &&
+    [[ ${PWD-} -ef . && ! -f $__prism_file:status ]]
+  then __prism_file=
+  else __prism_load_saving
   fi
-}
-
-# ── variables ──
-
-# The names of the variables that are not saved, between spaces. At first, those that bash sets itself.
-__prism_skipped=" _ BASH BASHOPTS BASHPID BASH_ALIASES BASH_ARGC BASH_ARGV BASH_ARGV0 BASH_CMDS \
-BASH_COMMAND BASH_COMPAT BASH_EXECUTION_STRING BASH_LINENO BASH_MONOSECONDS BASH_SOURCE BASH_SUBSHELL \
-BASH_VERSINFO BASH_VERSION COMP_WORDBREAKS DIRSTACK EPOCHREALTIME EPOCHSECONDS EUID FUNCNAME GROUPS \
-HISTCMD LINENO PIPESTATUS PPID RANDOM SECONDS SHELLOPTS SHLVL SRANDOM UID "
-
-# Sets these arrays of names: __prism_variables; __prism_converted, for those with an attribute that
-# changes assigned values; __prism_unmarked, for those without the attribute t. Before bash 5.2, a line
-# of a value can look like a declaration, so each array can have too many names.
-__prism_list_variables() {
-  __prism_variables=() __prism_converted=() __prism_unmarked=()
-  __prism_listing=$(eval "command unset -v $__prism_skipped" "${!__prism_@}"; declare -p)
-  __prism_split "$__prism_listing" || return 1
-  for __prism_line in "${__prism_lines[@]}"; do
-    __prism_line=${__prism_line:0:1000}
-    __prism_line=${__prism_line%%=*}
-    __prism_name=${__prism_line#declare -* }
-    case $__prism_name in "$__prism_line" | "" | [0-9]* | *[!A-Za-z0-9_]*) continue ;; esac
-    case $__prism_skipped in *" $__prism_name "*) continue ;; esac
-    case $__prism_line in "declare -"*t*" "*) ;; *) __prism_unmarked+=("$__prism_name") ;; esac
-    case $__prism_line in
-      *" OPTIND") __prism_variables+=("$__prism_name") ;;
-      "declare -"*[cilu]*" "*) __prism_converted+=("$__prism_name") ;;
-      *) __prism_variables+=("$__prism_name") ;;
-    esac
-  done
-}
-
-# Sets __prism_attributes, and __prism_value to NAME=VALUE, for the variable $1. Fails if there is none.
-__prism_parse_variable() {
-  __prism_value=$(declare -p "$1") || return 1
-  __prism_value=${__prism_value#declare -}
-  __prism_attributes=${__prism_value%% *}
-  __prism_value=${__prism_value#* }
-}
-
-# No program can start with a huge variable in its environment. Each list of names takes bash a time
-# that grows with the square of all variables, so only a bash without compgen makes one for each letter.
-__prism_clear_environment() {
-  if __prism_value=$(command compgen -e) && __prism_split "$__prism_value"; then
-    command export -n "${__prism_lines[@]}"
-  else eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
-  fi
-}
-
-__prism_print_variables() {
-  # The locale decides how bash quotes a secret.
-  declare -p LANG LC_ALL LC_CTYPE
-  command unset LANG LC_ALL LC_CTYPE
-  __prism_list_variables || return 1
-  ((${#__prism_listing} <= __prism_length_max)) || __prism_repair __prism_skip_large
-  declare -p "${__prism_variables[@]}"
-  # A value can be older than such an attribute, and must not be converted then.
-  for __prism_name in "${__prism_converted[@]}"; do
-    __prism_parse_variable "$__prism_name" || continue
-    __prism_kind=${__prism_attributes//[!aA]}
-    command printf 'declare -%s %s\n' "${__prism_kind:--}" "$__prism_value" \
-      "$__prism_attributes" "$__prism_name"
-  done
-  return 0
-}
-
-# ── functions ──
-
-__prism_print_functions() {
-  # This needs no subshell. A bash without compgen returns 127.
-  command compgen -A function -X '__prism_*' >/dev/null
-  (($? != 1)) || return 0
-  __prism_value=$(set +o posix; eval "unset -f $__prism_names"; declare -f)
-  [ "$__prism_value" ] || return 0
-  command echo '# functions'
-  # Code that was loaded, and is printed the same again, needs no check.
-  case $__prism_state in
-    *"# functions$__prism_newline$__prism_value$__prism_newline# variables"*)
-      command printf %s "$__prism_value" ;;
-    *) __prism_repair __prism_repair_functions "$__prism_value" || return 1 ;;
-  esac
-  command echo "$__prism_newline# variables"
 }

@@ -58,9 +58,10 @@ _PLAIN_STEP: Final = re.compile(
     r"""|'[^']*'|"[^"$`\\]*")*)?(?:&&|\|\|?|[;\n]|\Z)""",
     re.ASCII,
 )
-#: The keywords and builtins of bash that are no programs. Others, such as `echo`, change nothing.
+#: The keywords and builtins of bash that are no programs. Others, such as `echo`, change nothing,
+#: and session.bash notices what `cd` has changed.
 _SHELL_WORDS: Final = frozenset(
-    """. alias bg bind break builtin caller case cd command compgen complete compopt continue coproc
+    """. alias bg bind break builtin caller case command compgen complete compopt continue coproc
     declare dirs disown do done elif else enable esac eval exec exit export fc fg fi for function
     getopts hash help history if in jobs kill let local logout mapfile popd printf pushd read
     readarray readonly return select set shift shopt source suspend test then time times trap type
@@ -75,16 +76,19 @@ def _read_script(name: str) -> str:
 
 _SCRIPT: Final = _read_script("session.sh")
 _SECRETS_SCRIPT: Final = _read_script("session_secrets.sh")
-#: The parts that sh cannot parse, by the variables in which a shell gets them.
-_BASH_SCRIPTS: Final = {
+#: The parts that a shell parses only if it needs them, by the variables in which it gets them.
+_LATER_SCRIPTS: Final = {
+    "__prism_posix_script": _read_script("session_posix.sh"),
     "__prism_bash_script": _read_script("session.bash"),
+    "__prism_saving_script": _read_script("session_saving.sh"),
+    "__prism_bash_saving_script": _read_script("session_saving.bash"),
     "__prism_jobs_script": _read_script("session_jobs.bash"),
     "__prism_repairs_script": _read_script("session_repairs.bash"),
 }
 #: The functions and variables of the scripts, which are no part of the state.
 _NAMES: Final = " ".join(
     sorted(
-        {*re.findall(r"__prism_\w+", "".join((_SCRIPT, _SECRETS_SCRIPT, *_BASH_SCRIPTS.values())))}
+        {*re.findall(r"__prism_\w+", "".join((_SCRIPT, _SECRETS_SCRIPT, *_LATER_SCRIPTS.values())))}
     )
 )
 #: One line, so that errors have the line numbers of the command. Only the command has output, so
@@ -189,7 +193,7 @@ def in_session(
         "inherited": _join_names((*inherited, *start.env)),
         "added": _join_names({*start.env}.difference(inherited)),
         "last_job_uses": _find_last_job_uses(code[:_SCAN_LENGTH_MAX]),
-        "programs": "" if start.cwd or secrets else _find_programs(code),
+        "programs": "" if secrets else _find_programs(code),
         "own": _join_names(start.env),
         "cwd": _to_cd_argument(start.cwd, context.user.home),
         "status": "" if last_status is None else str(last_status),
@@ -210,7 +214,7 @@ def in_session(
     changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN, *unusual))
     changed.listed_argv[:] = start.listed_argv or ("/bin/sh", "-c", text)
     changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
-    changed.env.update(_BASH_SCRIPTS)
+    changed.env.update(_LATER_SCRIPTS)
     return changed
 
 
@@ -225,7 +229,7 @@ def _pass_in_parts(text: str, parts: dict[str, str]) -> str:
 
 
 def _find_programs(code: str) -> str:
-    """Return the programs of a plain command, after which nothing needs saving; else ""."""
+    """Return the programs of a plain command, which rarely needs saving; else ""."""
     if len(code) > _SCAN_LENGTH_MAX:
         return ""
     programs = set[str]()

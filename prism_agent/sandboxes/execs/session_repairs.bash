@@ -1,5 +1,5 @@
 # Repairs what bash prints: leaves out local and huge variables, and corrects misprinted functions.
-# Few commands need this, so session.bash evaluates it on demand.
+# Few commands need this, so session_saving.bash evaluates it on demand.
 
 # ── variables ──
 

@@ -182,6 +182,19 @@ CASES = {
         "echo ${PWD##*/}",
         "b\n[0]",
     ),
+    "cd changes only OLDPWD": ("cd /usr", "cd /etc && cd /usr", "cd -", "/etc\n[0]"),
+    "options and aliases last after a failed program": (
+        "alias a='echo a' if=: case=: local=:; set -au; shopt -s nocasematch",
+        "false",
+        "a $? $(env | grep -c __prism_); shopt -p nocasematch",
+        "a 1 0\nshopt -s nocasematch\n[0]",
+    ),
+    "aliases stay off": ("shopt -u expand_aliases", "false", "shopt -q expand_aliases", "[1]"),
+    "an option that posix mode leaves behind": (
+        "set -o posix; set +o posix",
+        "shopt -q inherit_errexit",
+        "[0]",
+    ),
     "set -e ends a program": ("set -e; false && true", "false", "false; echo on", "on\n[0]"),
     "disown": ("sleep 600 &", "disown", "wait; type -t wait; kill $!", "builtin\n[0]"),
 }
@@ -313,7 +326,9 @@ def test_programs_get_variables_that_dash_drops_and_any_number_of_them(tmp_path:
     [
         ("true", False),
         ("echo 'a $b; cd' \"c\" 2>&1 | /bin/cat >out && ls -l *\n", False),
-        ("true; cd .", True),
+        ("cd . && true", False),
+        ("true; cd ..", True),
+        ("false", True),
         ("echo ${A:=1}", True),
         ('echo "$((A = 1))"', True),
         ("echo {A}>out", True),
@@ -325,7 +340,7 @@ def test_programs_get_variables_that_dash_drops_and_any_number_of_them(tmp_path:
 )
 def test_a_plain_command_saves_nothing(tmp_path: Path, text: str, is_saved: bool) -> None:
     run = Session(tmp_path)
-    run("true")
+    run("cd .")
     (tmp_path / "0/main").write_text(run.saved() + "# marker\n")
     run(text)
     assert ("marker" not in run.saved()) == is_saved
@@ -339,7 +354,7 @@ def test_set_v_prints_only_the_text_of_a_plain_command(tmp_path: Path) -> None:
 
 def test_no_builtin_that_can_change_the_shell_counts_as_a_program(tmp_path: Path) -> None:
     words = Session(tmp_path)("compgen -bk").split()
-    assert {*filter(_find_programs, words)} == {"echo", "false", "pwd", "true"}
+    assert {*filter(_find_programs, words)} == {"cd", "echo", "false", "pwd", "true"}
 
 
 @pytest.mark.parametrize("before", [":", "enable -n compgen", "readonly IFS=E"])

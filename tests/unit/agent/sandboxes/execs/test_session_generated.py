@@ -33,6 +33,7 @@ GRAMMAR = {
         [[ -o posix ]] || function @SHADOW { command echo mine; }
     """,
     "END": "@CHANGE, @CHANGE, @CHANGE, end() { declare @NAME=1 IFS=@VALUE list; EXIT; }; end",
+    "PLAIN": "true, false, cd @DIRECTORY, cd @DIRECTORY && false",
     "NAME": "A, B, OLD, HOME, TERM, PS4",
     "VALUE": r"""
         1, '', Ab, 'a  b', "it's", '"$x`\', $'a\nb', $'\xff\t', é, '*', -n, :, $'\ndeclare -i A=1\n'
@@ -84,7 +85,9 @@ def lines(output: str) -> list[str]:
 @pytest.mark.parametrize("seed", seeds(range(SEEDS)))
 def test_a_session_answers_as_one_long_lived_bash(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
-    commands = [PROBE + expand("@CHANGE⏎@CHANGE⏎@CHANGE⏎@END", random) for _ in range(LENGTH)]
+    texts = [PROBE + "@CHANGE⏎@CHANGE⏎@CHANGE⏎@END"] * LENGTH + ["@PLAIN"] * (LENGTH // 2)
+    random.shuffle(texts)
+    commands = [expand(it, random) for it in texts]
     run = Session(tmp_path)
     answers = run_in_one_shell(tmp_path, [it.replace("EXIT; }; end", EXIT) for it in commands])
     for command, expected in zip(commands, answers, strict=True):
