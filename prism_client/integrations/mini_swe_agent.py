@@ -49,11 +49,11 @@ from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import start_entrypoint
 from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.results import memory_note, output_of
-from prism_client.shells import bash_or_sh
+from prism_client.shells import bash_or_sh, run_after
 from prism_client.sync.event_loop import run
 
-#: Runs a program with standard error redirected to standard output, which keeps their order.
-_MERGE_OUTPUT: Final = ("/bin/sh", "-c", 'exec "$@" 2>&1', "sh")
+#: Redirects standard error to standard output, which keeps their order.
+_MERGE_OUTPUT: Final = "exec 2>&1"
 #: The faults of the SWE-bench instance that this thread runs.
 _instance_faults: Final[ContextVar[FaultLatch]] = ContextVar("instance_faults")
 
@@ -159,9 +159,9 @@ class PrismEnvironment(DockerEnvironment):
         try:
             with self._faults.guard():
                 result = self._exec(
-                    bash_or_sh(*argv[1:], before="exec 2>&1")
+                    bash_or_sh(*argv[1:], before=_MERGE_OUTPUT)
                     if argv[0] == "bash"
-                    else [*_MERGE_OUTPUT, *argv],
+                    else run_after(_MERGE_OUTPUT, *argv),
                     cwd=cwd or self.config.cwd,
                     env=forwarded | self.config.env,
                     timeout=timeout or self.config.timeout,

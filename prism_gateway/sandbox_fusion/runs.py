@@ -18,6 +18,7 @@ from prism_client.aio.operations.lifecycle import create_sandbox, delete_quietly
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure
+from prism_client.shells import run_after
 from prism_contract.backoff import Backoff
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
@@ -276,7 +277,7 @@ class Run:
         try:
             result = await commands.run(
                 sandbox,
-                ["sh", "-c", f'{limit} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
+                run_after(f"{limit} cd {_DIRECTORY} && exec <{stdin} || exit", *argv),
                 cpu_time=cpu_s,
                 timeout=self._timeout_s(cpu_s),
                 output_limit=self._output_limit,

@@ -3,6 +3,7 @@
 import pytest
 
 from prism_client import AsyncPrism, ExecTimeoutError
+from prism_client.shells import run_after
 from tests import needs
 
 
@@ -24,6 +25,20 @@ async def test_bash_gets_the_variables_whose_names_dash_drops(prism: AsyncPrism)
         for options in ({"bash": True}, {"session": "main"}):
             result = await sandbox.exec(script, env={"my-var": "2"}, **options)
             assert result.stdout == "bash 0\nit's $1\n2\n", options
+
+
+async def test_a_program_after_a_script_gets_the_variables_whose_names_dash_drops(
+    prism: AsyncPrism,
+) -> None:
+    env = {f"a.{number}": f"it's ${number}" for number in range(10)}
+    async with prism.create(env=env) as sandbox:
+        result = await sandbox.exec(run_after("exec >&2", "printenv", "a.0", "a.9"))
+        assert result.stderr == "it's $0\nit's $9\n"
+        result = await sandbox.exec(run_after("", "missing"))
+        assert result.exit_code == 127
+        assert result.stderr.endswith("exec: missing: not found\n")
+        await sandbox.exec("ln -s /bin/echo /tmp/a=b", check=True)
+        assert (await sandbox.exec(run_after("", "/tmp/a=b", "ran"))).stdout == "ran\n"
 
 
 async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:

@@ -55,6 +55,12 @@ def test_output_has_both_streams_in_order(environment: PrismEnvironment) -> None
     assert output == {"output": "1\ne1\n2\ne2\n3\ne3\n", "returncode": 42, "exception_info": ""}
 
 
+def test_another_interpreter_gets_all_variables() -> None:
+    environment = PrismEnvironment(interpreter=["printenv"], env={"a.b": "1"})
+    assert run(environment, "a.b")["output"] == "1\n"
+    environment.cleanup()
+
+
 def test_bash_runs_the_command(environment: PrismEnvironment) -> None:
     script = "set -o pipefail; source /dev/null && [[ a ]] && echo $0"
     assert run(environment, script)["output"] == "bash\n"
