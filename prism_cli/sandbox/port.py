@@ -17,7 +17,7 @@ from prism_cli.terminal.errors import format_error, print_message
 from prism_cli.terminal.output import write_change
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
-from prism_client.aio.operations.lifecycle import find_sandbox
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.operations.waking import is_asleep, may_wake
 from prism_client.ports import to_target
 from prism_client.sync.client import Client

@@ -18,7 +18,7 @@ from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import spinner, write_change
 from prism_client.aio.operations.batches import fork_sandbox
 from prism_client.aio.operations.images import create_snapshot, get_snapshot, restore_sandbox
-from prism_client.aio.operations.lifecycle import find_sandbox
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError

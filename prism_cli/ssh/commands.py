@@ -1,5 +1,6 @@
 """`prismctl ssh`: lets ssh, scp, rsync, git and editors work in sandboxes."""
 
+import sys
 from typing import Annotated, Any
 
 import typer
@@ -107,13 +108,14 @@ def proxy(
 
 
 def _import_asyncssh() -> None:
-    """Import asyncssh without its search for the optional libraries liboqs and nettle.
+    """Import asyncssh without its optional parts: the libraries liboqs and nettle, and X.509.
 
-    The search runs ldconfig, gcc and ld for each connection. A pipe between two processes of one
-    user needs none of the algorithms in these libraries.
+    For each connection, the search for the libraries runs ldconfig, gcc and ld, and importing X.509
+    takes 18 ms. A pipe between two processes of one user needs none of them.
     """
     import ctypes.util
 
+    sys.modules.setdefault("asyncssh.crypto.x509", None)  # type: ignore[arg-type]
     find_library = ctypes.util.find_library
     ctypes.util.find_library = lambda name: None
     try:

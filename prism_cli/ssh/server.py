@@ -17,8 +17,8 @@ from prism_cli.ssh.streams import StandardStreams
 from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
-from prism_client.aio.operations.lifecycle import find_sandbox
 from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.watching import get_latest

@@ -25,8 +25,9 @@ from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.operations.batches import create_copies, delete_all
 from prism_client.aio.operations.events import follow
 from prism_client.aio.operations.images import new_request
-from prism_client.aio.operations.lifecycle import create_sandbox, find_sandbox
+from prism_client.aio.operations.lifecycle import create_sandbox
 from prism_client.aio.operations.regions import describe_unreachable, list_everywhere, list_regions
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.options import SandboxOptions, StageOptions, start_timeout_s
 from prism_client.aio.recordings import AsyncRecordings
 from prism_client.aio.rollouts import ATTEMPTS, Scoring

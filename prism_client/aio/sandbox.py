@@ -17,12 +17,12 @@ from prism_client.aio.operations.batches import create_forks
 from prism_client.aio.operations.lifecycle import (
     create_sandbox,
     delete_sandbox,
-    find_sandbox,
     get_with_usage,
     restart_sandbox,
     update_options,
 )
 from prism_client.aio.operations.reference import SandboxRef
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.results import Usage
 from prism_client.aio.sandbox_commands import AsyncSandboxCommands

@@ -41,14 +41,15 @@ def settings_for_unchecked(home: Path, host: str) -> dict[str, str]:
     return settings_for(home, "alias", outer)
 
 
-def test_the_proxy_starts_no_program_and_loads_no_class_of_the_sdk(
+def test_the_proxy_starts_no_program_and_loads_only_the_needed_modules(
     environment: dict[str, str],
 ) -> None:
     script = """import sys
 from prism_cli.app import app
 sys.addaudithook(lambda event, details: event == "subprocess.Popen" and print(details[0]))
 app(["ssh", "proxy", "missing.prism"], standalone_mode=False)
-print(*{"asyncssh", "prism_client.aio.sandbox"}.intersection(sys.modules))
+unwanted = {"cryptography.x509", "prism_client.aio.options", "prism_client.aio.sandbox"}
+print(*{"asyncssh", *unwanted}.intersection(sys.modules))
 """
     command = [sys.executable, "-c", script]
     assert subprocess.check_output(command, env=environment, text=True) == "asyncssh\n"

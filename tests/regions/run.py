@@ -24,7 +24,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client import AsyncSandbox
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations.lifecycle import find_sandbox
+from prism_client.aio.operations.sandboxes import find_sandbox
 from tests.regions.distance import ROUND_TRIPS_MS
 from tests.regions.federation import Federation, Region, refusal, wait_for_answer
 from tests.rigs.hosts import Hosts

@@ -1,4 +1,4 @@
-"""Creates, finds, changes and deletes one sandbox. A sandbox that fails to start is deleted."""
+"""Creates, changes and deletes one sandbox. A sandbox that fails to start is deleted."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,18 +15,15 @@ from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.options import START_TIMEOUT_S, SandboxOptions, start_timeout_s
 from prism_client.aio.watching import (
     READY,
-    condition_of,
     is_moving,
     report_refusals,
     starts_now,
     wait_until,
 )
-from prism_client.arguments import check_text
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, may_have_had_effect
 from prism_client.options.apply import name_option
-from prism_contract.errors import AmbiguousError, NotFoundError, PrismError
-from prism_contract.names import validate_name
+from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.repeats import with_request_id
 
 #: Limit for deleting a sandbox whose creation failed or was cancelled.
@@ -102,28 +99,6 @@ async def _undo_create(
             return
         sandbox_id = created.id
     await delete_quietly(connection, sandbox_id)
-
-
-async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, pb.Sandbox]:
-    """Find a sandbox by its id or exact name. Use REGION/NAME for one in another region.
-
-    Returns:
-        The arguments of `AsyncSandbox`.
-    """
-    region, _, name = check_text("name", name).rpartition("/")
-    if region:
-        connection = connection.in_region(validate_name(region, "region"))
-    # The server also matches a prefix, but the SDK needs an exact match.
-    try:
-        sandbox = await sandboxes.get(SandboxRef(connection, name))
-    except AmbiguousError:
-        raise NotFoundError(f"no sandbox {name!r}; several names or ids begin with it") from None
-    if name not in (sandbox.id, sandbox.name):
-        raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
-    # For a while after a deletion, the server still returns the sandbox.
-    if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
-        raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
-    return connection, sandbox
 
 
 async def update_options(sandbox: SandboxRef, changes: pb.UpdateSandboxRequest) -> None:

@@ -9,8 +9,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.reference import SandboxRef
-from prism_client.aio.watching import PAUSED, READY, SAVED, wait_limit_s, wait_until
-from prism_client.arguments import to_duration
+from prism_client.aio.watching import PAUSED, READY, SAVED, condition_of, wait_limit_s, wait_until
+from prism_client.arguments import check_text, to_duration
+from prism_contract.errors import AmbiguousError, NotFoundError
+from prism_contract.names import validate_name
 from prism_contract.rpc.status import RemoteError
 
 #: A node needs milliseconds to measure. After this time `measure` reports an error for the node.
@@ -41,6 +43,28 @@ async def get(
     return await sandbox.connection.call(
         lambda stubs: stubs.sandboxes.GetSandbox, request, timeout_s
     )
+
+
+async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, pb.Sandbox]:
+    """Find a sandbox by its id or exact name. Use REGION/NAME for one in another region.
+
+    Returns:
+        The arguments of `AsyncSandbox`.
+    """
+    region, _, name = check_text("name", name).rpartition("/")
+    if region:
+        connection = connection.in_region(validate_name(region, "region"))
+    # The server also matches a prefix, but the SDK needs an exact match.
+    try:
+        sandbox = await get(SandboxRef(connection, name))
+    except AmbiguousError:
+        raise NotFoundError(f"no sandbox {name!r}; several names or ids begin with it") from None
+    if name not in (sandbox.id, sandbox.name):
+        raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
+    # For a while after a deletion, the server still returns the sandbox.
+    if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
+        raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
+    return connection, sandbox
 
 
 async def update(sandbox: SandboxRef, changes: pb.UpdateSandboxRequest) -> pb.Sandbox:

@@ -24,9 +24,9 @@ from prism_client.aio.models import SandboxInfo
 from prism_client.aio.operations import commands
 from prism_client.aio.operations.lifecycle import (
     create_sandbox,
-    find_sandbox,
 )
 from prism_client.aio.operations.regions import describe_unreachable, full_name, list_everywhere
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.operations.snapshot_files import list_changes
 from prism_client.aio.operations.waking import is_asleep
 from prism_client.aio.options import SandboxOptions

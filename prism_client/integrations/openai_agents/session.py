@@ -37,7 +37,7 @@ from prism_client.aio import results
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.operations import commands
-from prism_client.aio.operations.lifecycle import find_sandbox
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.sandbox import AsyncSandbox, reference_of
 from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import ClusterFaultError, check_size

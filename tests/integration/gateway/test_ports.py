@@ -20,7 +20,8 @@ from prism.project.v1 import project_pb2, project_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.operations.lifecycle import create_sandbox, find_sandbox
+from prism_client.aio.operations.lifecycle import create_sandbox
+from prism_client.aio.operations.sandboxes import find_sandbox
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import load_config
 from tests.integration.gateway.e2b_sandboxes import check_ends, open_streams
