@@ -5,6 +5,7 @@ if ((__prism_version >= 404)); then
   __prism_describe() { eval "__prism_value=\${$1+\${$1@a}=\$$1}"; }
   __prism_inherited+=' IFS PS4'
 fi
+__prism_builtin_list=($__prism_builtins)
 
 # The options of a new shell, as saving sees them.
 shopt -s expand_aliases

@@ -9,6 +9,8 @@
 
 __prism_newline='
 '
+# These builtins are called without `command`, so no function with such a name can last.
+__prism_builtins='command eval set unset shift return break continue declare local shopt alias [ :'
 
 # Descriptor 9 is the command's standard error.
 __prism_say() { command printf 'prism: %s\n' "$1${2:+ $2}" >&9; }
@@ -66,7 +68,11 @@ __prism_save() {
   # A job that gets a signal directly after its start can still have the trap of its parent.
   case ${BASHPID:-$$} in "$$") ;; *) __prism_file= ;; esac
   case ${__prism_file:+$__prism_programs} in ?*) __prism_end_programs ;; esac
-  case $__prism_file in ?*) __prism_save_state "$@" ;; esac
+  case $__prism_file in ?*)
+    __prism_nesting=${FUNCNEST-}
+    case $__prism_nesting in ?*) set +a; FUNCNEST= ;; esac
+    __prism_save_state "$@"
+  esac
   __prism_file=
   set +f
   return "$__prism_status"

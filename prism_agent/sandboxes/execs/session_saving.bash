@@ -26,7 +26,6 @@ __prism_recover() {
   if shopt -q expand_aliases; then __prism_aliases=-s; else __prism_aliases=-u; fi
   if __prism_load_jobs; then __prism_save_jobs; fi
 }
-__prism_builtin_list=($__prism_builtins)
 
 __prism_print_shell() {
   command echo '__prism_options() {'

@@ -1,8 +1,5 @@
 # Writes the file of a session, for session.sh. session_saving.bash or session_posix.sh prints the
-# parts that depend on the shell.
-
-# These builtins are called without `command`, so no function with such a name can last.
-__prism_builtins='command eval set unset shift return break continue declare local shopt alias [ :'
+# parts that depend on the shell. Bash parses this with the variables and options of the user.
 
 __prism_lose() { __prism_say "the session does not keep $1: $2"; }
 
@@ -79,8 +76,6 @@ __prism_replace_file() (
 
 # Takes the arguments of __prism_save.
 __prism_save_state() {
-  __prism_nesting=${FUNCNEST-}
-  case $__prism_nesting in ?*) set +a; FUNCNEST= ;; esac
   __prism_recover "$@"
   if [ "$!" ]; then
     __prism_identify "$!"

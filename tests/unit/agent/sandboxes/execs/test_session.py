@@ -189,6 +189,7 @@ CASES = {
         "a $? $(env | grep -c __prism_); shopt -p nocasematch",
         "a 1 0\nshopt -s nocasematch\n[0]",
     ),
+    "the lowest FUNCNEST": ("A=1; FUNCNEST=1", "B=2", "echo $A $B $FUNCNEST", "1 2 1\n[0]"),
     "aliases stay off": ("shopt -u expand_aliases", "false", "shopt -q expand_aliases", "[1]"),
     "an option that posix mode leaves behind": (
         "set -o posix; set +o posix",
@@ -226,6 +227,13 @@ def test_a_piece_that_cannot_be_saved_costs_only_itself(
     answer = run(f"A=1; cd /usr; z() {{ :; }}; {text}")
     assert re.fullmatch(rf"prism: the session does not keep the {piece}: .*\n\[0]", answer)
     assert run('echo $A ${#B} $PWD; [ -z "$BASH" ] || z') == "1 0 /usr\n[0]"
+
+
+def test_saving_does_not_depend_on_the_ifs_of_a_session(tmp_path: Path) -> None:
+    run = Session(tmp_path)
+    run("IFS=:")
+    assert "does not keep the function declare" in run("A=1; declare() { :; }")
+    assert run("echo $A") == "1\n[0]"
 
 
 @pytest.mark.parametrize("shell", ["dash", "busybox sh"])
