@@ -58,6 +58,18 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
     assert third.spec.limits.memory_bytes == 2**30
 
 
+@pytest.mark.parametrize(
+    "text", [b"[{name: a}, {name: b}]", b"{name: a}\n---\n{name: b}", b'[{"name": "a"}, name: b]']
+)
+def test_yaml_may_begin_like_json(inline: Run, text: bytes) -> None:
+    assert inline("create", "-f", "-", "--no-wait", stdin=text).stdout == b"a\nb\n"
+
+
+def test_a_file_with_the_extension_json_must_be_json(inline: Run, tmp_path: Path) -> None:
+    (file := tmp_path / "a.json").write_text("{name: a}")
+    assert b"is not JSON" in inline("create", "-f", str(file), status=2).stderr
+
+
 def test_a_file_has_the_yaml_of_compose_files(inline: Run, fake: FakePrism) -> None:
     lines = [
         "\ufeff- &a {name: a, stateless: no, cpu: .5, image:}",
@@ -85,6 +97,8 @@ def test_a_file_has_the_yaml_of_compose_files(inline: Run, fake: FakePrism) -> N
         pytest.param(b"args: " + b"[" * 100_000, b"too deeply nested", id="deep"),
         (b'{"priority": 1' + b"0" * 5000 + b"}", b"has a number with too many digits"),
         (b"a: [\n", b"is not YAML"),
+        (b'{"name": "a"\n "cpu": 1}', b"line 2: is not YAML"),
+        pytest.param(b"[" * 100_000, b"too deeply nested", id="deep flow style"),
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
         (b'{"name": "a", "name": "b"}', b"'name' is given twice"),
         (b"env: {A: x, A: y}", b"line 1: 'A' is given twice"),

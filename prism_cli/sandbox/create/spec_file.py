@@ -80,22 +80,24 @@ class _Entry:
 
 
 def _entries(path: str, text: str) -> Iterator[_Entry]:
-    looks_like_json = text.lstrip()[:1] in ("{", "[") and not path.endswith((".yaml", ".yml"))
-    if path.endswith(".json") or looks_like_json:
-        yield from _json_entries(text, path)
-    else:
-        yield from _yaml_entries(text, path)
-
-
-def _json_entries(text: str, path: str) -> Iterator[_Entry]:
+    must_be_json = path.endswith(".json")
+    may_be_json = text.lstrip()[:1] in ("{", "[") and not path.endswith((".yaml", ".yml"))
+    if not must_be_json and not may_be_json:
+        return _yaml_entries(text, path)
     try:
         data = json.loads(text, object_pairs_hook=_unique_pairs)
     except (json.JSONDecodeError, RecursionError) as error:
-        raise _usage_error(f"{path}: is not JSON: {error}") from None
+        if must_be_json:
+            raise _usage_error(f"{path}: is not JSON: {error}") from None
+        return _yaml_entries(text, path)  # its flow style also begins with { or [
     except _RepeatedKeyError as error:
         raise _usage_error(f"{path}: {shorten(error.key)} is given twice") from None
     except ValueError:
         raise _usage_error(f"{path}: has a number with too many digits") from None
+    return _json_entries(data, path)
+
+
+def _json_entries(data: Any, path: str) -> Iterator[_Entry]:
     is_list = isinstance(data, list)
     for index, values in enumerate(data if is_list else [data]):
         location = f"{path}: item {index}" if is_list else path
