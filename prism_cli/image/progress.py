@@ -1,6 +1,5 @@
 """Shows the progress of a pull: a bar for each node on a terminal, otherwise lines."""
 
-import os
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -9,7 +8,7 @@ from typing import Final
 from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.terminal.errors import printable
-from prism_cli.terminal.output import console
+from prism_cli.terminal.output import can_redraw, console
 from prism_cli.terminal.quantities import format_bytes
 
 #: Time between two lines of one node, if standard error is not a terminal.
@@ -20,7 +19,7 @@ def show_pull(
     image: str, responses: Iterable[pb.PullImageResponse]
 ) -> Iterator[pb.PullImageResponse]:
     """Yield the responses of a pull, and show its progress on standard error."""
-    if sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
+    if can_redraw(sys.stderr):
         return _show_bars(image, responses)
     return _write_lines(image, responses)
 

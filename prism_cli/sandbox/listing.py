@@ -19,6 +19,7 @@ from prism_cli.sandbox.views import (
 from prism_cli.settings import Format
 from prism_cli.terminal.output import (
     Column,
+    can_redraw,
     console,
     rich_table,
     table_rows,
@@ -104,7 +105,7 @@ class Listing:
                 else "no sandboxes; create one: prismctl create",
             )
             self._notices.check_complete()
-        elif self._output is Format.TABLE and sys.stdout.isatty():
+        elif self._output is Format.TABLE and can_redraw(sys.stdout):
             self._write_live_table()
         elif self._output is Format.TABLE:
             self._write_growing_table()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -319,7 +319,17 @@ def _ansi(style: str) -> str:
 
 def are_colors_disabled() -> bool:
     """Return whether the environment disables colors."""
-    return bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
+    return bool(os.environ.get("NO_COLOR")) or _is_dumb()
+
+
+def can_redraw(stream: TextIO) -> bool:
+    """Return whether a stream is a terminal that can replace lines, as a live view needs."""
+    return stream.isatty() and not _is_dumb()
+
+
+def _is_dumb() -> bool:
+    """Return whether the terminal has no control sequences. rich has the same list."""
+    return os.environ.get("TERM", "").lower() in ("dumb", "unknown")
 
 
 def write_table(items: Sequence[Any], columns: Sequence[Column]) -> None:
@@ -404,7 +414,7 @@ def spinner(text: str) -> Iterator[Callable[[str], None]]:
     Yields:
         A function that changes the text.
     """
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+    if not can_redraw(sys.stderr):
         yield lambda _: None
         return
     from rich.text import Text
@@ -420,7 +430,7 @@ def write_live_tables(
     name: Callable[[Any], str],
 ) -> None:
     """Write a series of measurement tables. On a terminal, each replaces the previous one."""
-    if output is Format.TABLE and sys.stdout.isatty():
+    if output is Format.TABLE and can_redraw(sys.stdout):
         from rich.live import Live
 
         with Live(console=console(), auto_refresh=False) as live:
@@ -443,7 +453,7 @@ def write_live_details(
     name: Callable[[Any], str],
 ) -> None:
     """Write a series of results as `write_details` does. A round has one result, or none."""
-    if output is Format.TABLE and sys.stdout.isatty():
+    if output is Format.TABLE and can_redraw(sys.stdout):
         from rich.live import Live
         from rich.text import Text
 

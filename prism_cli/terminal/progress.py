@@ -1,6 +1,5 @@
 """Shows the progress of long work: a bar on a terminal, otherwise a line every few seconds."""
 
-import os
 import sys
 import time
 from collections.abc import Iterator
@@ -8,7 +7,7 @@ from contextlib import contextmanager
 from typing import Final, Literal, Protocol
 
 from prism_cli.terminal.errors import printable
-from prism_cli.terminal.output import console
+from prism_cli.terminal.output import can_redraw, console
 from prism_cli.terminal.quantities import format_bytes
 
 Unit = Literal["items", "bytes"]
@@ -34,7 +33,7 @@ def progress(what: str, total: int | None, unit: Unit = "items") -> Iterator[Adv
         total: The number of items or bytes; None if it is not known.
         unit: What is counted.
     """
-    if sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
+    if can_redraw(sys.stderr):
         with _bar(what, total, unit) as advance:
             yield advance
         return

@@ -93,8 +93,8 @@ def start_terminal(fake: FakePrism, environment: dict[str, str]) -> Iterator[Sta
     fake.put("web")
     sessions: list[TerminalSession] = []
 
-    def start(*args: str) -> TerminalSession:
-        variables = {"TERM": "vt220", "COLORTERM": "truecolor"}
+    def start(*args: str, term: str = "vt220") -> TerminalSession:
+        variables = {"TERM": term, "COLORTERM": "truecolor"}
         sessions.append(TerminalSession(args, environment | variables))
         return sessions[-1]
 

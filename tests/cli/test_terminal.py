@@ -5,6 +5,8 @@ import termios
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from prism.cluster.v1 import cluster_pb2
+from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox import attached_exec
@@ -146,6 +148,26 @@ def test_views_that_only_a_terminal_gets(
     start_terminal: StartTerminal, line: str, shown: bytes
 ) -> None:
     start_terminal(*line.split()).wait_for_output(shown)
+
+
+@pytest.mark.parametrize(
+    ("term", "line", "shown"),
+    [
+        ("dumb", "ls --watch", b"READY"),
+        ("unknown", "ls --watch", b"READY"),
+        ("dumb", "node top --watch", b"MEMORY"),
+        ("dumb", "info --watch", b"cl-1"),
+    ],
+)
+def test_a_terminal_that_cannot_redraw_gets_lines(
+    start_terminal: StartTerminal, fake: FakePrism, term: str, line: str, shown: bytes
+) -> None:
+    node = node_pb2.Node(name="agent-1", state=node_pb2.NODE_STATE_READY)
+    fake.answers["ListNodes"] = node_pb2.ListNodesResponse(nodes=[node])
+    fake.answers["GetCluster"] = cluster_pb2.Cluster(id="cl-1")
+    session = start_terminal(*line.split(), term=term)
+    session.wait_for_output(shown)
+    assert b"\x1b" not in session.output
 
 
 @pytest.fixture

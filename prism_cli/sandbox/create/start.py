@@ -24,7 +24,7 @@ from prism_cli.terminal.errors import (
     print_failures,
     print_message,
 )
-from prism_cli.terminal.output import spinner, write_each
+from prism_cli.terminal.output import can_redraw, spinner, write_each
 from prism_cli.terminal.progress import Advance, progress
 from prism_client.aio.connection import Connection
 from prism_client.aio.operations.batches import Batch, create_sandboxes, delete_all
@@ -126,13 +126,13 @@ async def _create_within_quota(
 
 
 async def _show_quota(connection: Connection, show: Callable[[str], None]) -> None:
-    """Show the project's quota usage every second, or only once if there is no terminal."""
+    """Show the project's quota usage every second, or only once if there is no spinner."""
     while True:
         await asyncio.sleep(_QUOTA_INTERVAL_S)
         with suppress(PrismError):
             project = await get_project(connection)
             text = f"waiting for the quota of project {project.name}: {describe_quota(project)}"
-            if not sys.stderr.isatty():
+            if not can_redraw(sys.stderr):
                 print_message(text)
                 return
             show(text)
