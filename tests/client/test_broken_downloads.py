@@ -1,13 +1,14 @@
 """A broken download gives the bytes of one complete call, or an error."""
 
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest import mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.streams.downloads import download
+from prism_client.aio.streams.downloads import _find_crc32, download
 from prism_client.errors import UnreachableError
 from prism_contract.errors import NotFoundError, SandboxSavedError
 from prism_contract.rpc.status import RemoteError, to_status
@@ -22,6 +23,15 @@ async def _respond(script: str) -> AsyncIterator[Any]:
         if word in _ERRORS:
             raise RemoteError(to_status(_ERRORS[word]))
         yield pb.ReadFileResponse(data=word.encode())
+
+
+@pytest.fixture(autouse=True, params=["as installed", "without isal"])
+def _crc32(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if request.param == "without isal":
+        monkeypatch.setitem(sys.modules, "isal", None)
+    _find_crc32.cache_clear()
+    yield
+    _find_crc32.cache_clear()
 
 
 @pytest.mark.parametrize(

@@ -3,12 +3,23 @@
 import zlib
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from functools import cache
 from typing import Any
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Stubs
 from prism_contract.errors import PrismError
 from prism_contract.reasons import REPEAT
+
+
+@cache
+def _find_crc32() -> Callable[[bytes, int], int]:
+    """Return the fastest CRC-32. For 256 MiB, zlib takes 85 ms, and isal 8 ms."""
+    try:
+        from isal import isal_zlib  # it would slow down the start of `prismctl`
+    except ImportError:  # the gateway has it, but the SDK alone does not
+        return zlib.crc32
+    return isal_zlib.crc32
 
 
 class _Checksum:
@@ -20,7 +31,7 @@ class _Checksum:
 
     def add(self, data: bytes) -> None:
         self.size_bytes += len(data)
-        self.crc32 = zlib.crc32(data, self.crc32)
+        self.crc32 = _find_crc32()(data, self.crc32)
 
 
 async def download(
