@@ -210,7 +210,7 @@ vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATO
 vm-debian13: install-dev ## Test the runtime vm with the QEMU, virtiofsd and kernel of Debian 13 (as root). Optional: ACCELERATOR=kvm TESTS=FILE.
 	tests/vm/debian13.sh env $(VM_PYTEST) $(or $(TESTS),$(VM_TESTS_OF_VERSIONS))
 
-vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.
+vm-programs: install-dev ## Save and restore each runtime with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \
 	  tests/integration/test_saved_programs.py
 

@@ -28,7 +28,6 @@ STEPS: Final = {
         "web pwd": Step(shows="/etc"),
         "ls --watch": Step(
             before="prismctl create ada --label app=ide",
-            change=("prismctl", "TERM=xterm prismctl"),  # a dumb terminal shows no live table
             waits_for="ada",
             keys=CTRL_C,
             status=130,
@@ -112,8 +111,7 @@ STEPS: Final = {
         "--patch": Step(shows=r"(?s)a/main.py.*-print\(42\).*\+print\(43\)"),
         "--tar": Step(then="tar -xOf changes.tar workspace/main.py | grep 43"),
         "snapshot cat": Step(shows=r"print\(42\)"),
-        "--runtime vm": NEEDS_A_MACHINE,
-        "--to-disk": NEEDS_A_MACHINE,
+        "--to-disk": Step(then="prismctl exec base sh -c 'grep -a http.serve[r] /proc/*/cmdline'"),
     },
     "volumes": {
         "create b": Step(then="prismctl exec a touch /data/x; prismctl exec b test -f /data/x"),
