@@ -14,7 +14,7 @@ from tests import needs
 from tests.integration.saved_machines import IMAGE, WAIT_S, counting, run_machines, wait_for_state
 from tests.rigs.cluster import Cluster
 from tests.rigs.gateway import run_gateway
-from tests.rigs.waiting import until
+from tests.rigs.waiting import until, until_result
 
 pytestmark = needs.gvisor
 
@@ -200,3 +200,29 @@ async def test_damaged_or_foreign_memory_does_not_resume_and_the_files_open(
     copy = await cluster.prism.create(snapshot=snapshot, without_memory=True)
     for each in (sandbox, copy):
         assert (await each.exec("cat /file; pidof sleep")).stdout == "kept\n"
+
+
+async def test_a_restorable_sandbox_is_forked_while_paused_and_outlives_its_node(
+    tmp_path: Path,
+) -> None:
+    async with run_machines(tmp_path, "one", "two", slots=4, runtime="gvisor") as cluster:
+        sandbox = await cluster.prism.create(IMAGE, memory="256Mi", on_node_loss="restore")
+        await sandbox.restore(await sandbox.snapshot())  # from now on it starts without memory
+        waiting = await sandbox.start_exec("until [ -e /go ]; do sleep 0.1; done", timeout=15)
+        waiting.disconnect()
+        await sandbox.pause()
+        (first,) = await sandbox.fork()
+        await first.delete()
+        await asyncio.sleep(20)  # longer than the timeout, and than a lease
+        (fork,) = await sandbox.fork()
+        await fork.files.write("/go", "")
+        assert (await (await fork.attach(waiting.id)).wait()).exit_code == 0
+        await fork.delete()
+
+        node = (await sandbox.info()).node
+        await sandbox.pause(to_disk=True)
+        await until_result(sandbox.explain, lambda text: "a copy in another place" in text)
+        await cluster.agents[node].kill()
+        cluster.run(f"node rm {node} --force")
+        await sandbox.exec("touch /go", check=True)
+        assert (await (await sandbox.attach(waiting.id)).wait()).exit_code == 0

@@ -56,7 +56,7 @@ def explain_failure(output: str, listing: str) -> OSError:
         reason = output.strip().partition("\n")[0]
         code = errno.ENOSPC if "no space left" in reason else errno.EIO
         return OSError(code, f"gVisor cannot save the sandbox: {reason[:500]!r}")
-    path = found[1].removesuffix(" (deleted)")
+    path = "/" + found[1].removesuffix(" (deleted)").lstrip("/")
     cause = f"{shorten(path)} was removed or replaced, and is in use by {_users(path, listing)}"
     if "deleted and invalidated dentries can't be restored" in output:
         cause += f" (gVisor {RECOMMENDED} can save a file that a program has removed)"

@@ -10,6 +10,7 @@ __prism_builtin_list=($__prism_builtins)
 # The options of a new shell, as saving sees them.
 shopt -s expand_aliases
 __prism_defaults=$SHELLOPTS/$BASHOPTS
+[ -z "${BASH_ENV-}" ] || __prism_defaults= # that file may have set some
 
 # Few commands need all of these scripts, and parsing them takes longer than the start of bash.
 export -n __prism_saving_script __prism_bash_saving_script __prism_jobs_script __prism_repairs_script

@@ -31,8 +31,9 @@ __prism_print_shell() {
   command echo '__prism_options() {'
   # This also updates BASHOPTS, which misses the effects of POSIX mode.
   shopt "$__prism_aliases" expand_aliases
-  # Setting all options would cost each later command 0.4 ms. Loading turns on only extglob.
-  if [ "$BASHOPTS" ] && [ "$SHELLOPTS/$BASHOPTS" = "$__prism_defaults" ]; then shopt -p extglob
+  # Setting all options would cost each later command 0.4 ms. Loading turns on only extglob, and
+  # dotglob with GLOBIGNORE.
+  if [ "$BASHOPTS" ] && [ "$SHELLOPTS/$BASHOPTS" = "$__prism_defaults" ]; then shopt -p dotglob extglob
   else
     [ "$__prism_has_ended" ] || set +o
     shopt -p

@@ -190,6 +190,7 @@ CASES = {
         "a 1 0\nshopt -s nocasematch\n[0]",
     ),
     "the lowest FUNCNEST": ("A=1; FUNCNEST=1", "B=2", "echo $A $B $FUNCNEST", "1 2 1\n[0]"),
+    "dotglob stays off": ("GLOBIGNORE=x; shopt -u dotglob", "shopt -q dotglob", "[1]"),
     "aliases stay off": ("shopt -u expand_aliases", "false", "shopt -q expand_aliases", "[1]"),
     "an option that posix mode leaves behind": (
         "set -o posix; set +o posix",
