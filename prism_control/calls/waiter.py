@@ -95,7 +95,8 @@ class SandboxWaiter:
         """Return a sandbox. If its node is starting it, wait until it is READY.
 
         Clients get a sandbox before it runs, and use it at once. This method does not wait while
-        the node is pulling the image.
+        the node is pulling the image, unless that has saved programs: a node reports the loading of
+        their memory as a pull, also after a fork has returned.
 
         Args:
             row: The sandbox.
@@ -104,7 +105,8 @@ class SandboxWaiter:
         Raises:
             The same errors as `wait_ready`.
         """
-        if row.state not in _STARTING or row.reason == PULLING_IMAGE:
+        is_pulling = row.reason == PULLING_IMAGE and not row.spec.memory_format
+        if row.state not in _STARTING or is_pulling:
             return row
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 

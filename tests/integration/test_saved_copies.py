@@ -44,9 +44,9 @@ async def test_forks_go_on_apart_with_their_own_identity_and_store_the_memory_on
     tmp_path: Path, runtime: str
 ) -> None:
     async with run_machines(tmp_path, "one", slots=10, runtime=runtime) as cluster:
-        original = await cluster.prism.create(IMAGE, memory="256Mi")
+        original = await cluster.prism.create(IMAGE, memory="384Mi")
         adder = await start_adder(original)
-        fill = "head -c 40m /dev/urandom >/dev/shm/data; md5sum /dev/shm/data"
+        fill = "head -c 80m /dev/urandom >/dev/shm/data; md5sum /dev/shm/data"
         digest = (await original.exec(fill, check=True)).stdout
         store = cluster.agents["one"].data_dir / "store"
         before = stored_bytes(store)
@@ -55,7 +55,7 @@ async def test_forks_go_on_apart_with_their_own_identity_and_store_the_memory_on
             forks = await original.fork(8 if runtime == "gvisor" else 2)
             await asyncio.gather(*(each.files.write("/done", "") for each in forks))
             await counts_on("one")
-        assert stored_bytes(store) - before < (80 if runtime == "gvisor" else 256) * MIB
+        assert stored_bytes(store) - before < (160 if runtime == "gvisor" else 384) * MIB
 
         seen = []
         for number, each in enumerate((original, *forks), 1):

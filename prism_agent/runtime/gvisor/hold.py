@@ -24,6 +24,7 @@ from prism_agent.runtime.gvisor.shared_files import CONTROL, SharedDirectory
 from prism_agent.runtime.saved_execs import ENTRY_BYTES, describe_entry
 from prism_agent.runtime.saved_guests import input_waits
 from prism_contract.limits import MIB
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.files import write_all
 
 #: The names under which the supervisor opens the files of an exec again.
@@ -64,7 +65,7 @@ class Hold:
             self._path(name).unlink(missing_ok=True)
         for path in self.rings.glob(f"*{SHARED_STDIN}"):
             with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
-                self._fifos[int(path.stem)] = os.open(path, os.O_RDWR | os.O_NONBLOCK)
+                self._fifos[parse_integer(path.stem)] = os.open(path, os.O_RDWR | os.O_NONBLOCK)
                 self._link(path)
         self._write("hold", b"".join(path + b"\0" for path in paths))
         control = os.open(self._path(CONTROL), os.O_PATH | os.O_NOFOLLOW)
