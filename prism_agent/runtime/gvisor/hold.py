@@ -31,7 +31,7 @@ from prism_daemon_base.files import write_all
 _HELD_SUFFIXES: Final = {SHARED_RING: ".held-ring", SHARED_STDIN: ".held-in"}
 _ERROR: Final = struct.Struct("=q")
 #: The list of open files is read up to this size. It only explains failures.
-_LIST_BYTES_MAX: Final = 16 * MIB
+_LIST_BYTES_MAX: Final = 4 * MIB
 _POLL_INTERVAL_S: Final = 0.002
 
 

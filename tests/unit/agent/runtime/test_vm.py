@@ -408,7 +408,7 @@ async def test_a_resumed_machine_does_not_claim_processors_that_it_lacks(
 ) -> None:
     saved = SavedMachine(machine="", disk_bytes=64 * MIB, memory_bytes=256 * MIB, processors=1)
     monkeypatch.setattr(vm_runtime, "find_saved", lambda _: saved)
-    monkeypatch.setattr(vm_runtime, "can_resume", lambda *_: True)
+    monkeypatch.setattr(vm_runtime, "check_resumable", lambda *_: None)
     monkeypatch.setattr(vm_runtime, "IdRanges", lambda *_: Mock())
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
     with (tmp_path / "disk").open("wb") as file:

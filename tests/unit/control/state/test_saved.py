@@ -156,7 +156,7 @@ def test_a_pause_and_a_wake_need_room_in_the_quota() -> None:
 def test_a_sandbox_that_cannot_be_saved_is_refused_at_once() -> None:
     driver = Driver()
     driver.create_in_state(S.READY)
-    with pytest.raises(WrongStateError, match="needs the runtime vm") as refused:
+    with pytest.raises(WrongStateError, match="runtime gvisor or vm") as refused:
         row_of(driver.run_one(PAUSE), PAUSE, driver.machine)
     assert refused.value.retry is None
 
