@@ -200,8 +200,8 @@ def drain(
     """Move all sandboxes away from a node, for example before maintenance.
 
     The node gets no new sandboxes. All sandboxes move to other nodes with their files, and so do
-    volumes, snapshots and saved images. Virtual machines keep their programs, unless they have a
-    volume or use the default image `host`. Sandboxes with `--on-node-loss reschedule` or `restore`
+    volumes, snapshots and saved images. With gvisor and vm, programs continue, except with a
+    volume or the default image `host`. Sandboxes with `--on-node-loss reschedule` or `restore`
     start again by themselves. All other sandboxes run until the deadline, and then stay stopped
     until `prismctl start`. The command lists everything that cannot move, with the reason. With
     --wait, its exit status is then 1.

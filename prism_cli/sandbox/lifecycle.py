@@ -125,7 +125,7 @@ def pause(
         typer.Option(
             "--to-disk",
             help="Checkpoint the processes to disk, and free the memory. The sandbox wakes at the "
-            "next command, on any node. Needs the runtime vm.",
+            "next command, on any node. Needs the runtime gvisor or vm.",
         ),
     ] = False,
     wait: Wait = True,

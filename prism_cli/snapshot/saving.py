@@ -162,7 +162,7 @@ def fork(
     """Create copies of a sandbox, and print their names when they are ready.
 
     The copies have the limits, environment, labels and network access of the original, unless
-    options say otherwise. With the runtime vm, the running programs continue in each copy. That is
+    options say otherwise. With gvisor and vm, the running programs continue in each copy. That is
     not possible if the original has a volume, or uses the default image `host`.
 
     Volumes are not copied. To let the copies write to a volume of the original, name it with

@@ -248,8 +248,8 @@ class RuntimeStatus(_message.Message):
     version: _builtins.str
     """Version of the runtime."""
     memory_format: _builtins.str
-    """With the capability "memory": describes the runtime's virtual machines, such as their processor
-    and the version of QEMU. Saved programs can resume only on a node with a compatible format.
+    """With the capability "memory": describes the processor, and the version of QEMU or gVisor.
+    Saved programs can resume only on a node with a compatible format.
     """
     @_builtins.property
     def capabilities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

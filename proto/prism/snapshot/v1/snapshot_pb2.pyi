@@ -213,7 +213,7 @@ class Snapshot(_message.Message):
     memory_format: _builtins.str
     """If the snapshot has running programs: the `memory_format` that a runtime needs to resume them."""
     memory_bytes: _builtins.int
-    """Size of the saved virtual machine without its disk, in bytes: slightly more than its memory."""
+    """Size of the saved memory, in bytes. For a virtual machine, slightly more than its limit."""
     why_no_memory: _builtins.str
     """Why the snapshot has no running programs, although the runtime of its sandbox can save them."""
     kind: Global___SnapshotKind.ValueType
