@@ -80,6 +80,8 @@ class NodeGroups:
         self._scaler = Scaler(random.Random().random, providers.cost_max)  # noqa: S311 - for names
         #: Groups whose provider does not work. They get no new machines.
         self._failing: set[str] = set()
+        #: By group: what its machines wait for, as its provider has last said.
+        self._delays: dict[str, str] = {}
         #: By machine: how often it was started, and the earliest time for its next start.
         self._starts: dict[str, tuple[int, float]] = {}
         #: By group: notified when a plan has changed its machines.
@@ -97,7 +99,7 @@ class NodeGroups:
                 if groups:
                     waiting = list(self._waiting())
                     plan = self._scaler.plan(
-                        self._machine(), waiting, self._now_ms(), self._failing
+                        self._machine(), waiting, self._now_ms(), self._failing, self._delays
                     )
                     is_new = bool(plan.changes or plan.limits)
                     if is_new or time.monotonic() - noted_s >= _NOTE_INTERVAL_S:
@@ -110,6 +112,7 @@ class NodeGroups:
                     reconcilers[name] = tasks.create_task(self._reconcile_loop(name))
                 for name in reconcilers.keys() - groups.keys():
                     reconcilers.pop(name).cancel()
+                    self._delays.pop(name, None)
                     tasks.create_task(self._stop_remaining(removed[name]))
                 await asyncio.sleep(_PLAN_S)
 
@@ -118,7 +121,7 @@ class NodeGroups:
         if not self._machine().node_groups():
             return lambda _: Diagnosis()
         return self._scaler.forecast(
-            self._machine(), self._waiting(), self._now_ms(), self._failing
+            self._machine(), self._waiting(), self._now_ms(), self._failing, self._delays
         )
 
     def _counts_changed(self, waiting: int) -> bool:
@@ -261,6 +264,7 @@ class NodeGroups:
             rows = {}
         wanted = {name for name, row in rows.items() if row.state is not InstanceState.STOPPING}
         if not is_removed:
+            self._delays[group.name] = existing.delay
             await self._mark_ending(group, existing)
         alive = {node.name: node for node in machine.nodes() if node.state is not NodeState.LOST}
         # A node that has registered, but is now silent and not listed, was reclaimed. It does not

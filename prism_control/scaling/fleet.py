@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, MutableSet
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSet
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scaling.schedules import scheduled_minimum
@@ -111,6 +111,7 @@ class Fleet:
         now_ms: int,
         uniform: Uniform,
         unavailable: Collection[str],
+        delays: Mapping[str, str],
         cost_max: int,
         unmoved: Unmoved,
     ) -> None:
@@ -163,7 +164,7 @@ class Fleet:
         self._unavailable = {*unavailable, *silent}
         for name in silent:
             if not self.groups[name].problem:
-                self.limits[name] = "its machines start, but no node registers"
+                self.limits[name] = delays.get(name) or "its machines start, but no node registers"
         #: Machines that are starting, with the resources that they will offer. Sandboxes do not
         #: wait for machines that are late, or whose provider fails.
         self._starting = {

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from prism_control.scaling.fleet import Amounts, Fleet, Unmoved
@@ -62,6 +62,7 @@ class Scaler:
         waiting: Iterable[tuple[Shape, int]],
         now_ms: int,
         unavailable: Collection[str] = (),
+        delays: Mapping[str, str] | None = None,
     ) -> ChangeInstances:
         """Return the machines to start, to keep, to empty and to stop.
 
@@ -70,8 +71,9 @@ class Scaler:
             waiting: The shapes for which no node has room, with their numbers, most urgent first.
             now_ms: The time, as in the state.
             unavailable: Groups whose provider has failed lately. They get no new machines.
+            delays: By group, what its machines wait for. This only explains why they are late.
         """
-        fleet = self._serve(machine, waiting, now_ms, unavailable)
+        fleet = self._serve(machine, waiting, now_ms, unavailable, delays or {})
         self._unmoved = fleet.unmoved
         fleet.keep_limits()
         ending = fleet.ending()
@@ -94,9 +96,10 @@ class Scaler:
         waiting: Iterable[tuple[Shape, int]],
         now_ms: int,
         unavailable: Collection[str] = (),
+        delays: Mapping[str, str] | None = None,
     ) -> Outlook:
         """Describe what `plan` would do for the waiting sandboxes, without changing anything."""
-        return self._serve(machine, waiting, now_ms, unavailable).outlook
+        return self._serve(machine, waiting, now_ms, unavailable, delays or {}).outlook
 
     def _serve(
         self,
@@ -104,9 +107,12 @@ class Scaler:
         waiting: Iterable[tuple[Shape, int]],
         now_ms: int,
         unavailable: Collection[str],
+        delays: Mapping[str, str],
     ) -> Fleet:
         """Return the machines after the decisions for the sandboxes that wait."""
-        fleet = Fleet(machine, now_ms, self._uniform, unavailable, self._cost_max, self._unmoved)
+        fleet = Fleet(
+            machine, now_ms, self._uniform, unavailable, delays, self._cost_max, self._unmoved
+        )
         fleet.stop_empty()
         for shape, count in _most_urgent_shapes(waiting):
             fleet.make_room(shape, count)

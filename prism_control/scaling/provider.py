@@ -7,7 +7,8 @@ A provider is a program with three commands. It gets a JSON object on standard i
 - `list` prints the names of the machines of the group that exist, one in each line. The word
   `ending` after a name means that the machine will be reclaimed soon. The word `ended` means that
   the machine no longer runs, and `stop` must remove its remains. A line that begins with `!` says
-  why a machine cannot start. Operators see the first one.
+  why a machine cannot start. Operators see the first one. A line that begins with `?` says what a
+  machine waits for. It changes no decision, and operators see it when the machines are late.
 - `start` starts machines with these names. It does nothing for one that exists already. With TLS,
   `tls` has the texts `ca`, `cert` and `key` for each name. They are valid for an hour, or for the
   group's start timeout if that is longer.
@@ -58,12 +59,14 @@ class ExistingMachines(NamedTuple):
         ending: Names of the machines that will be reclaimed soon.
         ended: Names of machines that no longer run, but whose remains `stop` must remove.
         problem: Why a machine cannot start; empty means that all can.
+        delay: What a machine waits for; empty if none waits, or the provider does not say.
     """
 
     names: frozenset[str]
     ending: frozenset[str]
     ended: frozenset[str]
     problem: str
+    delay: str = ""
 
 
 class Providers:
@@ -90,13 +93,13 @@ class Providers:
     async def existing(self, group: NodeGroupRow) -> ExistingMachines:
         """Return the machines of a group that exist."""
         lines = [line.strip() for line in (await self._call(group, "list", ())).splitlines()]
-        problems = [line[1:].strip() for line in lines if line.startswith("!")]
-        machines = [line.split() for line in lines if line and not line.startswith("!")]
+        machines = [line.split() for line in lines if line and not line.startswith(("!", "?"))]
         return ExistingMachines(
             frozenset(name for name, *state in machines if state != ["ended"]),
             frozenset(name for name, *state in machines if state == ["ending"]),
             frozenset(name for name, *state in machines if state == ["ended"]),
-            _printable(problems[0][:_PROBLEM_MAX]) if problems else "",
+            problem=_first_message(lines, "!"),
+            delay=_first_message(lines, "?"),
         )
 
     async def start(self, group: NodeGroupRow, names: Iterable[str]) -> None:
@@ -176,6 +179,12 @@ async def _read_outputs(process: Child) -> tuple[str, str]:
         raise ProviderError(f"it writes more than {_OUTPUT_MAX >> 20} MiB")
     output, errors = (each.result().decode(errors="replace") for each in reads)
     return output, errors
+
+
+def _first_message(lines: Iterable[str], mark: str) -> str:
+    """Return the text of the first line that begins with a mark; empty if there is none."""
+    texts = (line.removeprefix(mark).strip() for line in lines if line.startswith(mark))
+    return _printable(next(texts, "")[:_PROBLEM_MAX])
 
 
 def _printable(text: str) -> str:

@@ -53,3 +53,17 @@ def test_a_stopped_job_is_listed_and_can_be_ended(
         monkeypatch.setenv("SQUEUE_STATES", "all")
         assert state() == "CANCELLED"
         assert provider.succeed("list") == []
+
+
+def test_a_job_says_why_it_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with slurm.slurm(tmp_path / "slurm") as configuration:
+        monkeypatch.setenv("SLURM_CONF", str(configuration))
+        flags = (
+            "--job-name=cpu-1",
+            "--comment=prism:cpu",
+            "--output=/dev/null",
+            "--begin=now+1hour",
+        )
+        job = slurm.run("sbatch", "--parsable", *flags, "--wrap=true").strip()
+        expected = [f"? the job {job} waits in the queue of Slurm (BeginTime)", "cpu-1"]
+        wait_for("the reason", lambda: Provider("slurm", {}).succeed("list") == expected)

@@ -39,6 +39,8 @@ class _Job(NamedTuple):
     #: What is left of the time limit, as `days-hours:minutes:seconds`, or a word.
     left: str
     name: str
+    #: Why the job waits, such as `Priority`; `None` until the scheduler has looked at it.
+    reason: str
 
     @property
     def is_ending(self) -> bool:
@@ -75,9 +77,26 @@ def _jobs(group: str) -> list[_Job]:
     """Return the jobs of a group that wait, run or end."""
     # No `--states`: RUNNING and PENDING there do not match a job that also has a flag, such as
     # STOPPED or SIGNALING. `--all` includes hidden partitions.
-    lines = _run("squeue", "--me", "--all", "--noheader", "--format=%A %T %L %j %k").splitlines()
-    rows = (line.strip().split(" ", 4) for line in lines)
-    return [_Job(*each[:4]) for each in rows if each[4:] == [_comment(group)]]
+    output = _run("squeue", "--me", "--all", "--noheader", "--format=%A %T %L %j %k|%r")
+    jobs = []
+    for line in output.splitlines():
+        fields, _, reason = line.strip().partition("|")
+        words = fields.split(" ", 4)
+        if words[4:] == [_comment(group)]:
+            number, state, left, name, _ = words
+            jobs.append(_Job(number, state, left, name, reason))
+    return jobs
+
+
+def _show(group: str) -> None:
+    """Print the names of the jobs of a group, and why the oldest waiting one waits."""
+    jobs = _jobs(group)
+    for job in jobs:
+        print(f"{job.name} ending" if job.is_ending else job.name)
+    if waiting := [job for job in jobs if job.state == "PENDING" and job.reason]:
+        job = min(waiting, key=lambda each: parse_integer(each.number))
+        reason = "" if job.reason == "None" else f" ({job.reason})"
+        print(f"? the job {job.number} waits in the queue of Slurm{reason}")
 
 
 def _export() -> str:
@@ -137,8 +156,7 @@ def main() -> None:
     """Carry out a command of `prism_control.scaling.provider`."""
     given = json.load(sys.stdin)
     if sys.argv[1] == "list":
-        for job in _jobs(given["group"]):
-            print(f"{job.name} ending" if job.is_ending else job.name)
+        _show(given["group"])
     else:
         (_start if sys.argv[1] == "start" else _stop)(given)
 

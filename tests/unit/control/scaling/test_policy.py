@@ -531,3 +531,13 @@ def test_a_replacement_does_not_wait_for_a_group_that_never_had_a_node():
     fleet.run(PutNodeGroup(group("gpu", capacity=ResourceAmounts()), is_new=True))
     fleet.run(ChangeInstances((InstanceChange(old.name, "spot", ENDING),)))
     assert fleet.plan(1000) == {("spot", WANTED): 1}
+
+
+def test_a_group_says_what_its_machines_wait_for_when_they_are_late():
+    fleet = Fleet(group())
+    fleet.run(create("s"))
+    delays = {"cpu": "the job 7 waits in the queue"}
+    assert fleet.plan(delays=delays) == {("cpu", WANTED): 1}
+    for limit in ("", delays["cpu"]):
+        assert fleet.plan(MINUTE, delays=delays) == {}
+        assert [each.limit for each in fleet.driver.machine.node_groups()] == [limit]

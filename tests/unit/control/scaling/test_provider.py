@@ -28,7 +28,7 @@ async def test_a_program_gets_the_details_and_lists_machines(tmp_path: Path) -> 
         tmp_path, f"cat > {tmp_path}/given.$1; echo cpu-1; echo cpu-2 ending; echo cpu-3 ended"
     )
     existing = await providers.existing(GROUP)
-    assert existing == ({"cpu-1", "cpu-2"}, {"cpu-2"}, {"cpu-3"}, "")
+    assert existing == ({"cpu-1", "cpu-2"}, {"cpu-2"}, {"cpu-3"}, "", "")
     await providers.start(GROUP, ["cpu-3"])
     assert json.loads((tmp_path / "given.start").read_text()) == {
         "cluster": "c7",
@@ -65,8 +65,10 @@ async def test_a_program_cannot_fill_the_memory_of_a_control_node(tmp_path: Path
 
 
 async def test_problems_cannot_control_the_terminal_of_an_operator(tmp_path: Path) -> None:
-    providers = write_provider(tmp_path, r"printf '! no\033[2J image\n! more\ncpu-1\n'")
-    assert await providers.existing(GROUP) == ({"cpu-1"}, set(), set(), "no [2J image")
+    providers = write_provider(
+        tmp_path, r"printf '! no\033[2J image\n! more\n? a\007slot\ncpu-1\n'"
+    )
+    assert await providers.existing(GROUP) == ({"cpu-1"}, set(), set(), "no [2J image", "a slot")
     providers = write_provider(tmp_path, r"printf 'no\033]0;x\007\nimage' >&2; exit 1")
     with pytest.raises(ProviderError, match=r"^no ]0;x image$"):
         await providers.existing(GROUP)

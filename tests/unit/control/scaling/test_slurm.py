@@ -142,6 +142,18 @@ def test_jobs_are_listed_with_each_flag_of_their_state_and_in_hidden_partitions(
     assert provider.succeed("list", group="hpc") == ["hpc-1", "hpc-2"]
 
 
+def test_the_oldest_waiting_job_says_why_it_waits(root: Path) -> None:
+    for number, line in (
+        (8, "RUNNING 1:00:00 hpc-1 prism:hpc|None"),
+        (9, "PENDING 1:00:00 hpc-2 prism:hpc|ReqNodeNotAvail, UnavailableNodes:one"),
+        (10, "PENDING 1:00:00 hpc-3 prism:hpc|Priority"),
+    ):
+        (root / "jobs" / str(number)).write_text(line)
+    why, *names = provider.succeed("list", group="hpc")
+    assert why.endswith("job 9 waits in the queue of Slurm (ReqNodeNotAvail, UnavailableNodes:one)")
+    assert names == ["hpc-1", "hpc-2", "hpc-3"]
+
+
 def test_the_user_s_settings_for_squeue_do_not_list_ended_jobs(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
