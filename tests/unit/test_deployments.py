@@ -9,10 +9,11 @@ import pytest
 import yaml
 
 from prism_agent.main import command as agent
+from prism_contract.names import validate_name
 from prism_control.main import command as control
 from prism_gateway.main import command as gateway
 from tests.rigs.helm import CHART, DEPLOY, render, run_helm
-from tests.rigs.programs import ProgramError
+from tests.rigs.programs import ProgramError, run_program
 
 DAEMONS = {"prismd": control, "prism-agent": agent, "prism-gateway": gateway}
 TEMPLATES = {"prismd": "control.yaml", "prism-agent": "agent.yaml", "prism-gateway": "gateway.yaml"}
@@ -138,6 +139,23 @@ def test_numbers_and_lists_in_a_file_of_values_become_valid_flags(tmp_path: Path
     expected = ["--cpu=0.5", "--egress=false", "--label=a=b", "--label=c=d", "--memory=8589934592"]
     assert container["args"][-5:] == expected
     assert container["image"].endswith(":20260817")
+
+
+def test_each_node_name_of_kubernetes_gives_its_own_valid_name(tmp_path: Path) -> None:
+    [agents] = (each for each in render() if each["kind"] == "DaemonSet")
+    command = agents["spec"]["template"]["spec"]["containers"][0]["command"]
+    (tmp_path / "prism-agent").symlink_to("/bin/echo")
+
+    def name_of(node: str) -> str:
+        variables = (f"PATH={tmp_path}:/usr/bin:/bin", f"NODE={node}")
+        output = run_program("env", *variables, *command[command.index("sh") :]).stdout
+        return output.strip().removeprefix("--name=")
+
+    assert name_of("a" * 59 + ".org") == "a" * 59 + "-org"
+    names = {name_of(f"{'a' * length}.{end}") for length in (60, 249) for end in ("org", "com")}
+    assert len(names) == 4
+    for name in names:
+        validate_name(name, "name")
 
 
 def test_node_group_does_not_need_the_machines_of_the_permanent_agents() -> None:

@@ -37,8 +37,13 @@ containers:
       # The agent replaces its first certificate, so it needs a copy.
       - '[ -e /tls/tls.key ] || cp /first-tls/* /tls; exec prism-agent --on-exit=delete "$@"'
       {{- else }}
-      # The names of agents contain no dots.
-      - exec prism-agent --name="$(echo "$NODE" | tr . -)" "$@"
+      # The names of agents contain no dots, and have at most 63 characters.
+      - |
+        name=$(echo "$NODE" | tr . -)
+        if [ ${#name} -gt 63 ]; then
+          name=$(echo "$name" | cut -c -54)-$(echo "$NODE" | sha256sum | cut -c -8)
+        fi
+        exec prism-agent --name="$name" "$@"
       {{- end }}
       - prism-agent
     args:
