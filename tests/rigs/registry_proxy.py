@@ -20,6 +20,7 @@ class Fault:
         after_bytes: Without an answer, the transfer breaks if either side has sent more than this.
         stalls: Whether the transfer stands still instead, and its connection stays open.
         loses_answer: Whether the transfer breaks when the registry answers.
+        delay_s: How long the request waits before the proxy forwards it.
     """
 
     request: str
@@ -27,6 +28,7 @@ class Fault:
     after_bytes: float = math.inf
     stalls: bool = False
     loses_answer: bool = False
+    delay_s: float = 0.0
 
 
 class Proxy:
@@ -69,6 +71,7 @@ class Proxy:
                 head = fault.answer.format(path=line.split()[1]).replace("\n", "\r\n")
                 writer.write(f"HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n".encode())
                 return
+            await asyncio.sleep(fault.delay_s)
             up_reader, up_writer = await asyncio.open_connection(*self._target.split(":"))
             with contextlib.closing(up_writer):
                 await asyncio.gather(

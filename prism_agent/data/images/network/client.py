@@ -15,6 +15,7 @@ import threading
 import time
 import urllib.parse
 from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -41,6 +42,11 @@ logger = logging.getLogger(__name__)
 
 #: Timeout for requests to a registry, unless the caller gives another one.
 _TIMEOUT_S: Final = 60.0
+#: The last request of an upload gets more time: before it answers, a registry can hash the whole
+#: blob, and copy it within its storage. The time is this many timeouts, and more for a large blob.
+_COMMIT_TIMEOUTS: Final = 5
+#: The slowest hashing and copying that a push waits for: about 40 minutes for 10 GiB.
+_COMMIT_BYTES_PER_S: Final = 4 * MIB
 #: Registries accept manifests of up to 4 MiB.
 MANIFEST_BYTES_MAX: Final = 4 * MIB
 #: Default limit for a response that is read into memory, such as one with a token.
@@ -205,7 +211,11 @@ class RegistryClient:
             query = (
                 f"{'&' if '?' in sent.location else '?'}digest={urllib.parse.quote(blob.digest)}"
             )
-            stored = self._call("PUT", sent.location + query, b"", _OCTET_STREAM, retries=retries)
+            timeout_s = _COMMIT_TIMEOUTS * self._timeout_s + blob.size / _COMMIT_BYTES_PER_S
+            address = sent.location + query
+            stored = self._call(
+                "PUT", address, b"", _OCTET_STREAM, retries=retries, timeout_s=timeout_s
+            )
             # If the response to this request was lost, its repetition finds no upload any more.
             if stored is not None or self.has_blob(blob.digest):
                 return blob
@@ -332,6 +342,7 @@ class RegistryClient:
         size_max: int = _RESPONSE_BYTES_MAX,
         *,
         retries: Retries | None = None,
+        timeout_s: float | None = None,
     ) -> _Answer | None:
         """Send a request, again if that may help; return the response, or None for 404.
 
@@ -342,6 +353,7 @@ class RegistryClient:
             kind: Content type of the body.
             size_max: Larger responses are refused.
             retries: The failures so far, if several requests share the limits.
+            timeout_s: How long the registry may be silent, if not for the client's usual time.
 
         Raises:
             ImageError: The registry refuses the request, or cannot be reached.
@@ -350,7 +362,7 @@ class RegistryClient:
         retries = retries or Retries()
         while True:
             try:
-                with self._open(method, path, data, headers) as response:
+                with self._open(method, path, data, headers, timeout_s) as response:
                     if response is None:
                         return None
                     body = _read(response, size_max + 1)
@@ -367,7 +379,12 @@ class RegistryClient:
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, data: "Body", headers: dict[str, str]
+        self,
+        method: str,
+        path: str,
+        data: "Body",
+        headers: dict[str, str],
+        timeout_s: float | None = None,
     ) -> Iterator["Response | None"]:
         """Send a request, and return the response; None for 404. It logs in if necessary."""
         scheme = self._find_scheme()
@@ -375,6 +392,7 @@ class RegistryClient:
         # A registry builds its upload addresses from the Host header, which has the canonical form.
         host = self._host.lower().removesuffix(":443" if scheme == "https" else ":80")
         origins = (origin, f"{scheme}://{host}/")
+        transport = replace(self._transport, timeout_s=timeout_s) if timeout_s else self._transport
         try:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
@@ -383,7 +401,7 @@ class RegistryClient:
             for may_log_in in (True, False):
                 if self._authorization and address.startswith(origins):
                     headers = {**headers, "Authorization": self._authorization}
-                with self._transport.open(method, address, headers, data) as response:
+                with transport.open(method, address, headers, data) as response:
                     if response.is_success or response.status_code == 404:
                         yield response if response.is_success else None
                         return

@@ -210,6 +210,17 @@ async def test_a_push_survives_a_fault_of_each_request(
         await sample.check_pull(other, registry.address)
 
 
+async def test_a_push_waits_longer_while_the_registry_stores_a_layer(
+    proxy: Proxy, store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sending, "_PUSH_TIMEOUT_S", 5.0)
+    sample = Sample(tmp_path, MIB)
+    await import_layout(store, sample.layout, _LOCAL)
+    proxy.faults = [Fault("PUT .*/blobs/", delay_s=5.5)]
+    await sending.push(store, _LOCAL, f"{proxy.address}/{sample.name}")
+    assert not proxy.faults
+
+
 async def test_a_push_that_is_refused_while_it_sends_says_why(
     proxy: Proxy, store: ImageStore, tmp_path: Path
 ) -> None:
