@@ -63,13 +63,26 @@ def _prepare(parent: Path, node_id: str) -> Path:
     available = (parent / "cgroup.controllers").read_text(encoding="ascii").split()
     if not set(available) >= _NEEDED:
         raise OSError(errno.ENOTSUP, "prism-agent's cgroup lacks the memory or pids controller")
+    wanted = [name for name in CONTROLLERS if name in available]
     for path in (parent, parent / "prism", root):
-        control = path / "cgroup.subtree_control"
-        enabled = control.read_text(encoding="ascii").split()
-        wanted = [f"+{name}" for name in CONTROLLERS if name in available and name not in enabled]
-        if wanted:
-            control.write_text(" ".join(wanted), encoding="ascii")
+        try:
+            _enable(path, wanted)
+        except OSError as error:
+            if error.errno != errno.EINVAL or "cpu" not in wanted:
+                raise
+            # With CONFIG_RT_GROUP_SCHED, the kernel refuses "cpu" while a real-time process is
+            # outside the root cgroup. Then it has not enabled the other controllers either.
+            wanted.remove("cpu")
+            _enable(path, wanted)
     return root
+
+
+def _enable(group: Path, controllers: list[str]) -> None:
+    """Enable controllers for the children of a cgroup: all of them, or none."""
+    control = group / "cgroup.subtree_control"
+    enabled = control.read_text(encoding="ascii").split()
+    if missing := [f"+{name}" for name in controllers if name not in enabled]:
+        control.write_text(" ".join(missing), encoding="ascii")
 
 
 def _limit_oom_kills(root: Path) -> None:

@@ -242,5 +242,7 @@ def _free_caches(group: Path, size_bytes: int) -> int:
     current = group / "memory.current"
     if read_number(current) > size_bytes:
         write_text(group / "memory.high", str(size_bytes))
-        write_text(group / "memory.high", "max")
+    # An agent that was killed during the write above has left its value, which would throttle the
+    # cgroup even after its limit has grown.
+    write_text(group / "memory.high", "max")
     return read_number(current)

@@ -83,6 +83,35 @@ def test_v2_skips_missing_swap_and_cpu_controllers(tmp_path: Path) -> None:
     assert written == {"memory.max", "pids.max"}
 
 
+def test_v2_limits_memory_and_processes_if_real_time_processes_prevent_cpu_limits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounts = tree_v2(tmp_path)
+    (tmp_path / "prism/node/cgroup.controllers").write_text("memory pids")
+    write = Path.write_text
+
+    def refuse_cpu(path: Path, text: str, encoding: str) -> None:
+        if "+cpu" in text:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        write(path, text, encoding)
+
+    monkeypatch.setattr(Path, "write_text", refuse_cpu)
+    assert cgroup_discovery.find(mounts, "node")[1] == "cgroup v2 without cpu"
+    for group in ("", "prism", "prism/node"):
+        assert (tmp_path / group / "cgroup.subtree_control").read_text() == "+memory +pids"
+
+
+def test_v2_new_limits_end_the_throttling_that_a_killed_agent_has_left(tmp_path: Path) -> None:
+    files = [tmp_path / "memory.high", tmp_path / "node/sb/memory.high"]
+    files[1].parent.mkdir(parents=True)
+    for file in files:
+        file.write_text("4096")
+    groups = CgroupsV2(tmp_path / "node")
+    groups.limit_all(1 << 30, 100)
+    groups.set_limits("sb", LIMITS)
+    assert [file.read_text() for file in files] == ["max", "max"]
+
+
 def test_v2_oom_kill_does_not_end_the_whole_container(tmp_path: Path) -> None:
     (tmp_path / "memory.oom.group").write_text("1\n")
     cgroup_discovery.find(tree_v2(tmp_path), "node")
