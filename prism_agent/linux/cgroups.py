@@ -117,7 +117,8 @@ class Cgroups(Protocol):
         """Set all limits of a cgroup. Its processes may be running or frozen.
 
         Raises:
-            OSError: Some limit was not set. Version 1 refuses a memory limit below current usage.
+            OSError: Some limit was not set. Version 1 refuses a memory limit below current usage,
+                and version 2 does so until the caches above the limit are on disk.
         """
 
     def limit_all(self, memory_bytes: int, processes_max: int) -> None:

@@ -23,10 +23,13 @@ from prism_agent.linux.cgroups import (
     write_text,
 )
 
-#: Time to free memory for a lower limit. After that the kernel decides which processes to kill.
+#: Time to free memory for a lower limit. Then the kernel decides which processes to kill, unless
+#: only caches are in the way.
 _KILL_TIMEOUT_S: Final = 5.0
 #: Time between two checks whether a process that was killed for this has ended.
 _EXIT_INTERVAL_S: Final = 0.001
+#: Time between two attempts to free caches that are not on disk yet.
+_WRITEBACK_INTERVAL_S: Final = 0.05
 #: Weight of a cgroup that reserves no CPU time.
 _CPU_WEIGHT_DEFAULT: Final = 100
 #: The highest cpu.weight of the kernel. A reservation gets its part of this value.
@@ -115,6 +118,9 @@ class CgroupsV2(CgroupsBase):
         """Set all limits of a cgroup.
 
         If its processes use more memory than the new limit, the largest ones are killed.
+
+        Raises:
+            OSError: EBUSY: Caches that are not on disk yet exceed the limit. Try again.
         """
         self._kill_largest(name, limits.memory_bytes)
         self._limit_memory_and_pids(name, limits)
@@ -158,7 +164,15 @@ class CgroupsV2(CgroupsBase):
         """
         deadline_s = time.monotonic() + _KILL_TIMEOUT_S
         killed: set[int] = set()
-        while _free_caches(self._root / name, size_bytes) > size_bytes:
+        group = self._root / name
+        while _free_caches(group, size_bytes) > size_bytes:
+            if _memory_without_caches(group) <= size_bytes:
+                # The kernel waits only about two seconds for dirty pages to reach the disk. With
+                # the new limit it would then kill all processes, which frees none of these pages.
+                if time.monotonic() > deadline_s:
+                    raise OSError(errno.EBUSY, "the sandbox's data is still being written to disk")
+                time.sleep(_WRITEBACK_INTERVAL_S)
+                continue
             pids = self.pids(name) - killed
             if len(pids) < 2 or time.monotonic() > deadline_s:
                 return
@@ -231,6 +245,12 @@ def _resident_pages(pid: int) -> int:
         return int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
     except OSError:
         return 0
+
+
+def _memory_without_caches(group: Path) -> int:
+    """Return the memory of a cgroup without page cache, and the kernel's structures for that."""
+    slab_bytes = read_field(group / "memory.stat", "slab_reclaimable")
+    return read_needed_memory(group / "memory.current") - slab_bytes
 
 
 def _free_caches(group: Path, size_bytes: int) -> int:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_discovery, cgroups, cgroups_v1
+from prism_agent.linux import cgroup_discovery, cgroups, cgroups_v1, cgroups_v2
 from prism_agent.linux.cgroup_mounts import (
     CgroupMounts,
     limit_to_container,
@@ -110,6 +110,23 @@ def test_v2_new_limits_end_the_throttling_that_a_killed_agent_has_left(tmp_path:
     groups.limit_all(1 << 30, 100)
     groups.set_limits("sb", LIMITS)
     assert [file.read_text() for file in files] == ["max", "max"]
+
+
+def test_v2_lower_memory_limit_waits_for_a_slow_disk_and_kills_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cgroups_v2, "_KILL_TIMEOUT_S", 0.01)
+    (group := tmp_path / "sb").mkdir()
+    (group / "memory.current").write_text(str(4100 << 20))
+    (group / "memory.stat").write_text(f"inactive_file {3990 << 20}\nslab_reclaimable {100 << 20}")
+    groups = CgroupsV2(tmp_path)
+    with pytest.raises(OSError, match="still being written to disk"):
+        groups.set_limits("sb", LIMITS)
+    assert groups.oom_kills("sb") == 0
+    assert not (group / "memory.max").exists()
+    (group / "memory.current").write_text(str(LIMITS.memory_bytes))
+    groups.set_limits("sb", LIMITS)
+    assert (group / "memory.max").read_text() == str(LIMITS.memory_bytes)
 
 
 def test_v2_oom_kill_does_not_end_the_whole_container(tmp_path: Path) -> None:
