@@ -8,6 +8,7 @@ sandboxes.
 
 import contextlib
 import errno
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -77,7 +78,7 @@ def _prepare(parent: Path, node_id: str) -> Path:
     return root
 
 
-def _enable(group: Path, controllers: list[str]) -> None:
+def _enable(group: Path, controllers: Sequence[str]) -> None:
     """Enable controllers for the children of a cgroup: all of them, or none."""
     control = group / "cgroup.subtree_control"
     enabled = control.read_text(encoding="ascii").split()
