@@ -180,7 +180,7 @@ mutants: install-dev ## Check that tests find known bugs and broken promises: ma
 	$(BIN)/python -m tests.sim.mutants $(ONLY)
 
 ##@ Runtimes and kernels
-.PHONY: runtimes gvisor vm-kernel vm vm-debian13 vm-programs cgroup2 systems arm64
+.PHONY: runtimes gvisor vm-kernel vm vm-debian13 vm-programs cgroup2 cgroup2-all systems arm64
 
 runtimes: install-dev ## Run the tests that every runtime must pass, and print a table by runtime (as root).
 	$(BIN)/python -m pytest -q tests/integration/agent/suite --table
@@ -216,6 +216,9 @@ vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter,
 
 cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (30 minutes). Optional: KERNEL=debian13 TESTS=FILE.
 	tests/vm/run.sh $(TESTS)
+
+cgroup2-all: install-dev ## Run the tests of `make test` with cgroup v2, under the emulated kernel of Debian 13 (hours). Optional: RESULTS=DIRECTORY.
+	tests/vm/all.sh
 
 systems: install-dev ## Use a fresh clone on an emulated Debian 13 with systemd, and imitate common nodes, as root: make systems ONLY=as_user.
 	tests/vm/systems/run.sh $(ONLY)

@@ -23,6 +23,8 @@ mount -t devpts devpts /dev/pts
 mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /run
 mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000 scratch /mnt
+mkdir /run/results
+mount -t 9p -o trans=virtio,version=9p2000.L results /run/results
 ip link set lo up
 
 # The kernel loads most modules itself, with this program.
@@ -37,9 +39,8 @@ done
 # an empty directory for the list of packages, since no test installs any here.
 mkdir /data
 if [ ! -e /mnt/none ]; then
-  truncate -s 16G /run/disk
-  mkfs.ext4 -q /run/disk
-  mount -o loop /run/disk /data
+  mkfs.ext4 -q /dev/vdb
+  mount /dev/vdb /data
   mkdir /data/packages
   mount --bind /data/packages /var/lib/dpkg
   mount -r -t erofs /dev/vda /usr

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs tests under a separate kernel that has only cgroup v2: tests/vm/run.sh [PYTEST ARGUMENT…]
 #
-# The kernel sees this machine's files read-only, keeps its writes in memory, and has no network. It
+# The kernel sees this machine's files read-only, keeps its writes to itself, and has no network. It
 # needs neither root nor hardware virtualisation, and leaves nothing on this machine. inside.sh is its
 # first process. QEMU emulates the processor. User-mode Linux would be five times as fast, but that of
 # Debian 12 starts no program on a processor with AMX, such as a current Xeon.
@@ -15,6 +15,7 @@
 #   MEMORY     memory of the kernel (6G).
 #   SYSTEM     a file that keeps the copy of /usr for the next run, which then starts a minute earlier.
 #              `none` makes no copy: then the tests start within seconds, but cannot run sandboxes.
+#   RESULTS    a directory that the tests can write to, as /run/results.
 set -eu
 cd "$(dirname "$0")/../.."
 kernel=${KERNEL:-debian12}
@@ -87,12 +88,17 @@ if [ "$system" = none ]; then
   truncate -s 1M "$system"
 elif [ ! -e "$system" ]; then
   mkfs.erofs --quiet "$system.new" "${root%/}/usr" --exclude-regex="^share/(doc|locale|man)$" \
-    --exclude-regex="^(lib|local)/(chromium|cuda[^/]*|debug|google-cloud-sdk|jvm|llvm[^/]*|modules)$"
+    --exclude-regex="^(lib|local)/(cuda[^/]*|debug|google-cloud-sdk|jvm|llvm[^/]*|modules)$"
   mv "$system.new" "$system"
 fi
 
+truncate -s 16G "$scratch/data"
+mkdir "$scratch/results"
+
 # The kernel passes parameters that it does not know to its first process, as environment variables.
-set -- quiet loglevel=1 repository="$PWD"
+# Mitigations of speculative execution only slow an emulator down, and with random addresses QEMU
+# translates the libraries again for each process.
+set -- quiet loglevel=1 mitigations=off norandmaps repository="$PWD"
 if [ "$kernel" = arm64 ]; then
   tests/vm/unpack_kernel.sh "$scratch" "$root"
   machine="qemu-system-aarch64 -M virt -cpu neoverse-n1 -smp 2" console=ttyAMA0
@@ -112,6 +118,8 @@ set -- $machine -accel tcg,tb-size=1024 -m "${MEMORY:-6G}" \
   -kernel "$scratch/vmlinuz" -initrd "$scratch/initrd" -append "console=$console panic=-1 $*" \
   -virtfs "local,path=$root",mount_tag=root,security_model=none,readonly=on,multidevs=remap \
   -drive "file=$system,format=raw,if=virtio,readonly=on" \
+  -drive "file=$scratch/data,format=raw,if=virtio,cache=unsafe" \
+  -virtfs "local,path=${RESULTS:-$scratch/results},mount_tag=results,security_model=none" \
   -virtfs "local,path=$scratch,mount_tag=scratch,security_model=none" \
   -nic none -display none -monitor none -serial stdio -no-reboot
 timeout --kill-after=10 "${TIMEOUT_S:-3600}" "$@" </dev/null &
