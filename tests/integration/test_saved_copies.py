@@ -101,7 +101,7 @@ async def test_a_pause_to_disk_does_not_count_for_a_timeout_and_a_stop_keeps_the
         sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
         waiting = await sandbox.start_exec("until [ -e /go ]; do sleep 0.1; done", timeout=10)
         waiting.disconnect()
-        await asyncio.gather(sandbox.pause(to_disk=True), asyncio.sleep(10))
+        await asyncio.gather(sandbox.pause(to_disk=True), asyncio.sleep(10))  # the timeout
         await sandbox.exec("touch /go", check=True)
         assert (await (await sandbox.attach(waiting.id)).wait()).exit_code == 0
 

@@ -71,7 +71,7 @@ class Proxy:
                 head = fault.answer.format(path=line.split()[1]).replace("\n", "\r\n")
                 writer.write(f"HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n".encode())
                 return
-            await asyncio.sleep(fault.delay_s)
+            await asyncio.sleep(fault.delay_s)  # a slow registry
             up_reader, up_writer = await asyncio.open_connection(*self._target.split(":"))
             with contextlib.closing(up_writer):
                 await asyncio.gather(

@@ -128,7 +128,7 @@ async def test_a_rescheduled_sandbox_skips_the_numbers_that_a_replica_may_lack(
 
 async def test_a_base_whose_replicas_are_away_is_a_temporary_fault() -> None:
     snapshots = MagicMock()
-    snapshots.find.return_value = Mock(is_machine=False, blobs=("layer",))
+    snapshots.find.return_value = Mock(is_machine=False, stack=("layer",))
     snapshots.find.return_value.name = "default/task"
     snapshots.layers.loader.complete.side_effect = DataUnavailableError("no source has the data")
     opener = StepOpener(Mock(), snapshots, Mock())
@@ -153,7 +153,7 @@ async def test_a_step_is_not_tried_again_if_its_base_has_no_replica_left(
     if place == "store":
         leader.upload(base)
     snapshots = MagicMock()
-    snapshots.find.return_value = Mock(is_machine=False, blobs=("layer",))
+    snapshots.find.return_value = Mock(is_machine=False, stack=("layer",))
     snapshots.find.return_value.name = "task"
     snapshots.layers.loader.complete.side_effect = DataUnavailableError("no source has the data")
 

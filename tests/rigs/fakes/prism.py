@@ -282,7 +282,8 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
             pb.CreateSandboxRequest(request_id=request.request_id + it, name=request.name + it)
             for it in numbers
         )
-        return pb.ForkSandboxResponse(sandboxes=map(self.CreateSandbox, creates))
+        why = "it has a volume" if self.runtime == "vm" and not request.without_memory else ""
+        return pb.ForkSandboxResponse(sandboxes=map(self.CreateSandbox, creates), why_no_memory=why)
 
     def BatchDeleteSandboxes(self, request: Any) -> pb.BatchDeleteSandboxesResponse:
         return pb.BatchDeleteSandboxesResponse(results=self._each("DeleteSandbox", request))

@@ -347,8 +347,9 @@ class Agent(Process):
             pull_failed=lambda _, *why: why, pulled=lambda _: (), pull_progressed=lambda *_: ()
         )
         async with asyncio.TaskGroup() as group:
+            handle = fake(record=sandbox, spec=parse_spec(sandbox.wanted.spec), wants_memory=False)
             state: Any = fake(
-                handles={key: fake(record=sandbox, spec=parse_spec(sandbox.wanted.spec))},
+                handles={key: handle},
                 batch=fake(group=group),
                 journal=fake(directory=lambda _: MemoryPath("", {})),
                 reconciler=reconciler,
