@@ -1,4 +1,4 @@
-"""The file of a saved machine, as a guest or another node may have written it: header, execs, layout."""
+"""The file of a saved machine, as a guest or another node may have written it."""
 
 import contextlib
 import os
