@@ -542,8 +542,9 @@ class OfferedDisk(_message.Message):
     next_step: _builtins.int
     """For a sandbox with a history: the number of its next step."""
     machine_blob: _builtins.str
-    """For a saved sandbox whose disk the node mounts: ids of the blobs with its state and its memory."""
+    """For a saved sandbox whose disk the node mounts: id of the blob with its state."""
     pages_blob: _builtins.str
+    """With `machine_blob`: id of the blob with its memory."""
     @_builtins.property
     def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a sandbox: ids of the snapshot layers on which its disk is based, the lowest first."""
