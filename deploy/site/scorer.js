@@ -4,6 +4,8 @@ var Scorer = {
   score: ([page, , , , score]) => {
     if (/^(adr\/|CHANGELOG)/.test(page)) return score / 100;
     if (/^(files\/|(api|api-messages|architecture|benchmarks|cli|configuration|index|limits|options)$)/.test(page)) return score / 4;
+    // Pages with a word in a heading have equal scores, and then a guide comes first.
+    if (/^(guides|sandboxes|integrations|operations)\//.test(page)) return score + 0.5;
     return page.startsWith("reference/") ? score / 2 : score;
   },
   objNameMatch: 11,
