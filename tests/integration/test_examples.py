@@ -51,7 +51,7 @@ async def test_example_prints_what_it_says(cluster: Cluster, path: Path, tmp_pat
     ("heading", "output"),
     [
         ("Look at what the agent has done", "tee report.txt"),
-        ("From Docker", "hello\n"),
+        ("Move from Docker", "hello\n"),
     ],
 )
 async def test_commands_of_a_guide_work(

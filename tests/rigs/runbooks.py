@@ -68,7 +68,8 @@ def section(text: str, heading: str) -> str:
 
 def commands(heading: str) -> list[str]:
     """Return the lines of the code blocks below a heading, up to the next heading."""
-    pages = (*ROOT.glob("docs/operations/*.md"), *ROOT.glob("docs/guides/*.md"))
+    folders = "operations", "guides", "integrations"
+    pages = (page for each in folders for page in ROOT.glob(f"docs/{each}/*.md"))
     sections = (section(page.read_text(encoding="utf-8"), heading) for page in pages)
     found = next(filter(None, sections), None)
     assert found, f"no runbook has the heading {heading!r}"
