@@ -87,16 +87,15 @@ class RunscCommands:
                 on_part()
                 time.sleep(_POLL_INTERVAL_S)
             log.truncate(0)
+            # With `user`, Popen would call fork(), which can hang in a process with gRPC's threads.
+            as_user = "setpriv", f"--reuid={self.uid}", f"--regid={self.uid}", "--clear-groups"
             process = subprocess.Popen(  # noqa: S603
-                [self.program, f"--root={_HERE}", *arguments, CONTAINER],
+                [*as_user, self.program, f"--root={_HERE}", *arguments, CONTAINER],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd=self.directory,
                 env={},
-                user=self.uid,
-                group=self.uid,
-                extra_groups=[],
                 start_new_session=True,
             )
             self._wait(process, on_part)
