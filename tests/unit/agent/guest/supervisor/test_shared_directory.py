@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import Message, Request
 from prism_agent.runtime.gvisor.forward import SupervisedForward
@@ -77,12 +78,10 @@ async def test_agent_does_not_follow_a_link_in_place_of_the_socket(
 class Port(SupervisedForward):
     """The agent's end of a connection to a port."""
 
-    def __init__(self, supervisor: SharedSupervisor, number: int) -> None:
-        def ask(number: int, port: int) -> None:
-            supervisor.supervised.client.send(Message(Request.FORWARD, number, port))
-
-        directory = SharedDirectory(supervisor.shared, 0)
-        super().__init__(directory, number, ask)
+    def __init__(self, supervisor: SharedSupervisor) -> None:
+        link = SupervisorLink()
+        link.complete_connect(supervisor.supervised.client)
+        super().__init__(SharedDirectory(supervisor.shared, 0), link)
 
     async def receive_all(self) -> bytes:
         return b"".join([data async for data in self.receive()])
@@ -104,7 +103,7 @@ async def listen(supervisor: SharedSupervisor, program: str) -> None:
 async def test_gateways_get_a_plain_socket(supervisor: SharedSupervisor) -> None:
     await listen(supervisor, ECHO_SERVER)
     data = os.urandom(1_000_000)
-    async with asyncio.timeout(20), Port(supervisor, 1) as port:
+    async with asyncio.timeout(20), Port(supervisor) as port:
         reader, writer = await asyncio.open_connection(sock=await port.open_connection(8000))
         writer.write(data)
         writer.write_eof()
@@ -114,7 +113,7 @@ async def test_gateways_get_a_plain_socket(supervisor: SharedSupervisor) -> None
 
 async def test_plain_socket_is_reset_when_the_sandbox_ends(supervisor: SharedSupervisor) -> None:
     await listen(supervisor, ECHO_SERVER)
-    async with asyncio.timeout(20), Port(supervisor, 1) as port:
+    async with asyncio.timeout(20), Port(supervisor) as port:
         reader, writer = await asyncio.open_connection(sock=await port.open_connection(8000))
         port.end()
         with pytest.raises(ConnectionResetError):
@@ -127,7 +126,7 @@ async def test_invalid_frame_aborts_the_connection(
     supervisor: SharedSupervisor, data: bytes
 ) -> None:
     await listen(supervisor, PRINT_END)
-    async with asyncio.timeout(20), Port(supervisor, 1) as port:
+    async with asyncio.timeout(20), Port(supervisor) as port:
         await port.connect(8000)
         port.send_raw(data)
         with pytest.raises(WrongStateError, match="reset the connection"):
@@ -152,7 +151,7 @@ async def test_response_arrives_although_the_program_does_not_read_the_upload(
     supervisor: SharedSupervisor, end: str
 ) -> None:
     await listen(supervisor, _REFUSING_SERVER.format(end=end))
-    async with asyncio.timeout(20), Port(supervisor, 1) as port:
+    async with asyncio.timeout(20), Port(supervisor) as port:
         await port.connect(8000)
         await port.send(bytes(16_000_000))
         responses = port.receive()
