@@ -17,6 +17,7 @@ from bench.matrix.jobs import JOBS, Job
 from bench.matrix.lab import INTERFACES, PRISMCTL, open_sides, variables_for
 from bench.matrix.sides import CLIENTS, BareCli, Docker, DockerCli, Side, program
 from prism_cli.bench.report import describe
+from tests.rigs.image_builder import debian_image
 from tests.rigs.programs import environment
 
 _IMAGE: Final = "localhost/prism-matrix:1"
@@ -140,6 +141,10 @@ def _docker_sides(host: str, rootfs: Path, stack: contextlib.ExitStack) -> list[
     return [engine, DockerCli(engine, host, _IMAGE)]
 
 
+def _debian_layer() -> Path:
+    return max(debian_image().glob("blobs/*/*"), key=lambda blob: blob.stat().st_size)
+
+
 def _split(text: str, known: Sequence[str], option: str) -> list[str]:
     names = text.replace(",", " ").split()
     if unknown := {*names} - {*known}:
@@ -153,9 +158,7 @@ def main(
     inputs: Annotated[str, typer.Option(help="Some of small,usual,tenfold,many.")] = "",
     rootfs: Annotated[
         Path | None,
-        typer.Option(
-            exists=True, help="A tar file with bash and python3. Default: the image host."
-        ),
+        typer.Option(exists=True, help="A tar file with bash and python3. Default: a Debian."),
     ] = None,
     docker_host: Annotated[str, typer.Option(help="A running Docker daemon to compare with.")] = "",
     scale: Annotated[float, typer.Option(min=0, help="A factor for the larger inputs.")] = 1,
@@ -165,12 +168,11 @@ def main(
     """Time each job through each interface. The exit status is 1 if one fails or is wrong."""
     if os.geteuid():
         sys.exit("matrix: images and snapshots need root; run it with sudo")
-    if docker_host and not rootfs:
-        sys.exit("--docker-host: add --rootfs, so that both sides have the same image")
     names = _split(interfaces, ("sdk", *INTERFACES), "--interfaces") or INTERFACES
     chosen_jobs = _split(jobs, [each.name for each in JOBS], "--jobs")
     chosen_inputs = _split(inputs, ("small", "usual", "tenfold", "many"), "--inputs")
     cases = list(make_cases(chosen_jobs, chosen_inputs, scale))
+    rootfs = rootfs or _debian_layer()
     os.environ["PYTHONPATH"] = environment()["PYTHONPATH"]
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # else each prismctl may compile its modules again
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
@@ -181,12 +183,10 @@ def main(
         target, _ = stack.enter_context(one_node(directory, "--on-exit=delete"))
         api = target.config.addresses[0]
         token = target.config.token
-        if rootfs:
-            env = variables_for(directory, api, token)
-            program(PRISMCTL, "image", "import", "--rootfs", rootfs, _IMAGE, env=env)
+        env = variables_for(directory, api, token)
+        program(PRISMCTL, "image", "import", "--rootfs", rootfs, _IMAGE, env=env)
         others = [each for each in names if each != "sdk"]
-        image = _IMAGE if rootfs else "host"
-        sides = stack.enter_context(open_sides(directory, api, token, image, others))
+        sides = stack.enter_context(open_sides(directory, api, token, _IMAGE, others))
         if "cli" in names or "ssh" in names:
             sides.append(BareCli(sides[1]))
         if docker_host:

@@ -30,11 +30,11 @@ import tarfile
 import tempfile
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 import httpx
 
@@ -79,14 +79,25 @@ class Side:
 def program(*argv: str | Path, data: bytes = b"", env: Mapping[str, str] | None = None) -> bytes:
     """Run a program on this machine, and return its output."""
     # With a timeout, `wait` would poll, and so round short times up.
-    with tempfile.TemporaryFile() as errors:
-        done = subprocess.run(
-            argv, input=data, stdout=subprocess.PIPE, stderr=errors, env=env, check=False
-        )
-        if done.returncode:
+    pipe = subprocess.PIPE
+    with (
+        tempfile.TemporaryFile() as errors,
+        subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=errors, env=env) as process,
+    ):
+        # `communicate` writes only 4 KiB at a time, which takes longer than some of the jobs.
+        feeder = threading.Thread(target=_feed, args=(process.stdin, data))
+        feeder.start()
+        output = process.stdout.read()
+        feeder.join()
+        if status := process.wait():
             errors.seek(0)
-            raise RuntimeError(f"{argv[0]}: status {done.returncode}: {errors.read()[-500:]!r}")
-    return done.stdout
+            raise RuntimeError(f"{argv[0]}: status {status}: {errors.read()[-500:]!r}")
+    return output
+
+
+def _feed(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(BrokenPipeError), pipe:  # the status of the program says why
+        pipe.write(data)
 
 
 def _archive(files: Mapping[str, bytes]) -> bytes:
