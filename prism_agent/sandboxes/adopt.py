@@ -92,6 +92,7 @@ class AdoptHandler:
             record.phase = Phase.STOPPED
             record.phase_time_s = time.time()
         self._check_boot(record)
+        _let_calls_wake(record)
         handle = self._state.add_handle(record)
         runtime = self._state.runtimes.get(record.runtime)
         was_running = record.phase in UP | {Phase.STOPPING, Phase.DELETING}
@@ -206,6 +207,20 @@ def note_memory(record: Record, disk: Path) -> None:
     saved = find_saved(disk)
     record.has_memory = saved is not None
     record.memory_format = record.memory_format if saved is None else saved.machine
+
+
+def _let_calls_wake(record: Record) -> None:
+    """Treat a sandbox with `on_idle="stop"` as idle if `prism-agent --stop` has ended it.
+
+    Its owner has not asked for that stop, and expects the next call to start its programs again.
+    """
+    wanted = record.wanted
+    is_unasked = wanted.desired is Desired.RUNNING and wanted.epoch == record.epoch
+    if record.phase is not Phase.STOPPING or record.reason or not is_unasked:
+        return
+    if parse_spec(wanted.spec).on_idle == sandbox_pb2.ON_IDLE_STOP:
+        record.reason = IDLE_TIMEOUT
+        record.message = "its node was shut down"
 
 
 def _mark_stopped_if_up(record: Record) -> None:

@@ -268,6 +268,11 @@ def test_up_continues_with_all_files_after_down(cluster: LocalDaemons) -> None:
     run("exec", "plain", "sh", "-c", "until [ -e /tmp/set ]; do sleep 0.1; done")
     run("sandbox", "snapshot", "paused", "--name=saved")
     run("sandbox", "pause", "paused")
+    workspaces = {"workspace": (), "safe-workspace": ("--on-node-loss=restore",), "closed": ()}
+    for name, flags in workspaces.items():
+        run("create", name, "--idle-timeout=1h", "--on-idle=stop", *flags)
+        run("exec", name, "sh", "-c", "echo kept >/workspace/file")
+    run("stop", "closed")
 
     cluster.run("down")
     files = [cluster.directory / name / "node" for name in agents(cluster)]
@@ -280,6 +285,9 @@ def test_up_continues_with_all_files_after_down(cluster: LocalDaemons) -> None:
             wait_for(f"{name} is stopped", lambda it=sandbox: it.info().state == "STOPPED")
             sandbox.start()
             assert sandbox.exec("cat /workspace/file").stdout == "kept\n"
+        for name in ("workspace", "safe-workspace"):
+            assert prism.connect(name).exec("cat /workspace/file").stdout == "kept\n"
+        assert not prism.connect("closed").info().reason  # so no call wakes it
     assert run("exec", "plain", "cat", "/data/file", "/workspace/last") == "kept\nkept\n"
     assert run("run", "--snapshot=saved", "cat", "/workspace/file") == "kept\n"
 
