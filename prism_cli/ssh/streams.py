@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import stat
 import sys
 from typing import Any, Final
 
@@ -29,18 +30,19 @@ class StandardStreams:
         self, factory: Any, _host: str, _port: int
     ) -> tuple["_PipeTransport", Any]:
         """Return the transport, and the SSH connection that uses it."""
+        # asyncio also accepts /dev/null, but never notices its end.
+        modes = (os.fstat(each.fileno()).st_mode for each in (sys.stdin, sys.stdout))
+        if not all(stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) for mode in modes):
+            raise CliError(
+                "ssh runs this command; to use it: prismctl ssh setup, then: ssh NAME.prism"
+            )
         loop = asyncio.get_running_loop()
         connection: asyncssh.SSHServerConnection = factory()
         # Other modules print to standard output, and that must not get into the protocol.
         output = os.fdopen(os.dup(sys.stdout.fileno()), "wb", buffering=0)
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-        try:
-            writer, _ = await loop.connect_write_pipe(asyncio.BaseProtocol, output)
-            reader, _ = await loop.connect_read_pipe(lambda: _Reader(connection), sys.stdin.buffer)
-        except ValueError:
-            raise CliError(
-                "ssh runs this command; to use it: prismctl ssh setup, then: ssh NAME.prism"
-            ) from None
+        writer, _ = await loop.connect_write_pipe(asyncio.BaseProtocol, output)
+        reader, _ = await loop.connect_read_pipe(lambda: _Reader(connection), sys.stdin.buffer)
         transport = _PipeTransport(reader, writer)
         connection.connection_made(transport)
         self._connection = connection

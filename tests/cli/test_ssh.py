@@ -1,6 +1,7 @@
 """`prismctl ssh`: the configuration of ssh, and names of hosts."""
 
 import asyncio
+import os
 import signal
 import stat
 import subprocess
@@ -11,10 +12,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.ssh import server
+from prism_cli.ssh import server, streams
 from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
 from prism_cli.ssh.session import CommandSession
+from prism_cli.terminal.errors import CliError
 from prism_contract.errors import InvalidArgumentError
 from tests import needs
 from tests.cli.runners import Run
@@ -172,6 +174,14 @@ async def test_an_error_of_the_proxy_is_not_wrapped(monkeypatch: pytest.MonkeyPa
         patch.setattr(asyncio.get_running_loop(), "add_signal_handler", Mock())
         with pytest.raises(InvalidArgumentError):
             await server.serve(Mock(), "web")
+
+
+async def test_the_proxy_refuses_an_input_that_is_no_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, writer = os.pipe()
+    with open(os.devnull) as empty, open(reader), open(writer, "w") as output:  # noqa: ASYNC230
+        monkeypatch.setattr(streams, "sys", Mock(stdin=empty, stdout=output))
+        with pytest.raises(CliError, match="ssh runs this command"):
+            await streams.StandardStreams().create_connection(Mock(), "", 0)
 
 
 async def test_a_reverse_forward_wakes_the_sandbox_first(monkeypatch: pytest.MonkeyPatch) -> None:
