@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 MAGIC: Final = 827151184
-VERSION: Final = 6
+VERSION: Final = 7
 VERSION_MIN: Final = 5
 EXECS_MAX: Final = 640
 SPEC_BYTES_MAX: Final = 4194304
@@ -40,6 +40,7 @@ EXEC_ANY_DIRECTORY: Final = 32
 EXEC_QUIET: Final = 64
 EXEC_LIST: Final = 4096
 EXEC_KEEP_WINDOW: Final = 8192
+EXEC_TRY_BASH: Final = 16384
 
 
 class Request(IntEnum):
@@ -170,4 +171,4 @@ RECORD_HEADER: Final = Struct("=IIQQ")
 FRAME_HEADER: Final = Struct("=I")
 #: The version that added a request or a flag, if that is not the first one.
 REQUEST_SINCE: Final[dict[int, int]] = {}
-EXEC_FLAG_SINCE: Final[dict[int, int]] = {8192: 6}
+EXEC_FLAG_SINCE: Final[dict[int, int]] = {8192: 6, 16384: 7}

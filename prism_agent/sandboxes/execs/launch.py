@@ -58,6 +58,9 @@ def launch(
         flags |= protocol.EXEC_QUIET
     if client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_KEEP_WINDOW]:
         flags |= protocol.EXEC_KEEP_WINDOW
+    # The sh that chooses the shell takes a sixth of the CPU time of a session's short command.
+    if start.session and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_TRY_BASH]:
+        flags |= protocol.EXEC_TRY_BASH
     request = Message(Request.EXEC, record.number, round(record.timeout_s * 1e9), flags)
     closing: list[int] = []
     try:

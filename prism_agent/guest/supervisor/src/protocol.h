@@ -23,7 +23,7 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-#define PRISM_VERSION 6
+#define PRISM_VERSION 7
 /* The oldest version that this release speaks. Data of format 1 has it, in running sandboxes and in
  * saved machines. An agent stops a sandbox whose version it does not speak, and keeps its files. */
 #define PRISM_VERSION_MIN 5
@@ -123,6 +123,9 @@ enum exec_flag {
     /* The window also holds back background processes after the exec has ended, so that they do not
      * overwrite its unread output. WINDOW_OVERWRITE then ends that for good. Since version 6. */
     EXEC_KEEP_WINDOW = 8192,
+    /* The command only chooses a shell for the script in argv[3]. Skip it if /bin/bash can be executed
+     * with that script. Since version 7. */
+    EXEC_TRY_BASH = 16384,
 };
 /* Where the flags hold the size of a terminal, in 16 bits each. */
 #define EXEC_ROWS_SHIFT 16

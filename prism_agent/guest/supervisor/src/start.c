@@ -219,7 +219,10 @@ static void run_child(int input, int output, int errors, int exec_error, bool te
         snprintf(what, sizeof what, "working directory %.300s", spec_strings[0]);
         fail_exec(what, error);
     }
-    execute(&spec_strings[1], &spec_strings[1 + argc + 1]);
+    char **argv = &spec_strings[1], **env = &argv[argc + 1];
+    if (flags & EXEC_TRY_BASH && argc > 3)
+        execve("/bin/bash", (char *[]){"/bin/bash", "-c", argv[3], "bash", NULL}, env);
+    execute(argv, env);
 }
 
 int set_window_size(int master, int64_t rows, int64_t columns)

@@ -282,6 +282,15 @@ async def test_program_gets_the_groups_of_both_its_user_and_its_request(
     assert output_of(ring).decode().strip() == groups
 
 
+@pytest.mark.parametrize(("flags", "name"), [(0, b"sh\n"), (protocol.EXEC_TRY_BASH, b"bash\n")])
+async def test_bash_gets_the_script_without_the_shell_that_would_choose_it(
+    supervised: Supervised, flags: int, name: bytes
+) -> None:
+    ring = supervised.start(1, ["sh", "-c", "echo sh", "echo $0"], flags)
+    await supervised.wait(1, State.DRAINED)
+    assert output_of(ring) == name
+
+
 async def test_background_output_does_not_overwrite_unread_output_of_an_ended_exec(
     tmp_path: Path, supervised: Supervised
 ) -> None:
