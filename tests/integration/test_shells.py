@@ -51,6 +51,21 @@ async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:
         assert (await sandbox.exec("echo $PWD $A", session="main")).stdout == "/etc 1\n"
 
 
+async def test_sessions_use_sh_after_bash_is_removed(prism: AsyncPrism) -> None:
+    async with prism.create() as sandbox:
+        assert (await sandbox.exec("echo $0", session="main")).stdout == "bash\n"
+        await sandbox.exec("rm /bin/bash", user="root", check=True)
+        assert (await sandbox.exec("echo $0", session="other")).stdout == "sh\n"
+
+
+async def test_each_step_has_the_status_of_its_program(prism: AsyncPrism) -> None:
+    async with prism.create(history="1h") as sandbox:
+        for text in ("true", "false", "ls /none", "true"):
+            await sandbox.exec(text, session="main")
+        await sandbox.restore(3)
+        assert (await sandbox.exec("cat /run/prism/sessions/*/main")).stdout.startswith("2\n")
+
+
 async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPrism) -> None:
     text = "cd /etc; A=1; f() { echo $PWD $A; }; exit 3"
     async with prism.create(history="1h") as sandbox:

@@ -79,12 +79,27 @@ _TOKEN: Final = re.compile(
     r"""\\.!?|\$\$!?|\$!|\$'(\\.|[^'\\])*+'|'[^']*'|(?<![^\s;&|(])#[^\n]*|<<<|(?!<<)[^'`]""", re.S
 )
 _QUOTED_TOKEN: Final = re.compile(r"""\\.!?|\$\$!?|\$!|(?!\$\([^)'"(<#]*+[^)])[^`]""", re.S)
-#: A plain command has only programs with literal arguments, in pipes and lists. Such as
-#: `grep -r 'a b' src 2>&1 | head`. The group is the name of a program.
+#: In encodings such as GBK, a backslash can be the second byte of a character.
+_ESCAPE: Final = r"(?<![^\0-\x7f])\\[^\n]|(?<=[ ])\\\n"
+_VARIABLE: Final = r"\$(?:\w++|\{\w++\}|\?)"
+#: A piece of a word whose expansion assigns nothing. `{NAME}>FILE` would.
+_PIECE: Final = (
+    rf"""[\w./+,:=@%^~*?!\[\]-]++|\{{\}}|{_ESCAPE}|{_VARIABLE}|'[^']*+'"""
+    rf"""|"(?>(?:[^"$`\\]++|{_ESCAPE}|{_VARIABLE}|\$(?=["|\\]))*)["]"""
+)
+#: These groups are atomic, because `(...)*+` gives wrong results in Python 3.11.2.
+_ARGUMENTS: Final = rf"(?>(?:\ (?:{_PIECE}|>&[12]|&>|[ >]|<(?!<))*)?)"
+#: A plain command has only programs with simple arguments, in pipes and lists. Such as
+#: `A=1 grep -r "a\|b" $HOME 2>&1 | head`. A step is one program, with the comments before it and
+#: its here-document. Some variables change the options of bash, even if only a program gets them.
 _PLAIN_STEP: Final = re.compile(
-    r"""[ \n]*([\w./][\w./+-]*)(?:\ (?:[\w ./+,:=@%^~*?>-]|<(?!<)|(?<=>)&[12]"""
-    r"""|'[^']*'|"[^"$`\\]*")*)?(?:&&|\|\|?|[;\n]|\Z)""",
-    re.ASCII,
+    rf"""(?>(?:[ \n]|\#.*)*)
+    (?P<assignments>(?>(?:(?!POSIX|GLOB|BASH|(?i:ignoreeof))[A-Za-z]\w*=(?:{_PIECE})*\ +)*))
+    (?P<program>[\w./][\w./+-]*+)(?P<arguments>{_ARGUMENTS})
+    (?:&&|\|\|?|[;\n]|\Z
+      |(?<=\ )<<\ ?(?P<quote>['"])?(?P<end>\w++)(?(quote)(?P=quote))(?P<more>{_ARGUMENTS})\n
+       (?:(?(quote).*+|[^\n$`\\]*+)\n)*?(?P=end)(?:\n|\Z))""",
+    re.ASCII | re.VERBOSE,
 )
 #: The keywords and builtins of bash that are no programs. Others, such as `echo`, change nothing,
 #: and session.bash notices what `cd` has changed.
@@ -129,6 +144,7 @@ _MAIN: Final = (
     '{ __prism_save "" "$@" && __prism_value=; } >/dev/null; } 9>&2 2>/dev/null'
 )
 #: The arguments are variables that dash drops, such as `a.b=1`. Bash passes them on to programs.
+#: The supervisor skips this if it can start /bin/bash; see EXEC_TRY_BASH.
 _CHOOSE_SHELL: Final = (
     'if [ $# != 0 ] && [ -x /usr/bin/env ]; then set -- /usr/bin/env -- "$@"; else set --; fi; '
     "for __shell in /bin/bash bash /bin/sh; do "
@@ -257,17 +273,23 @@ def _pass_in_parts(text: str, parts: dict[str, str]) -> str:
 
 
 def _find_programs(code: str) -> str:
-    """Return the programs of a plain command, which rarely needs saving; else ""."""
+    """Return the programs and variables of a plain command, which rarely needs saving; else ""."""
     if len(code) > _SCAN_LENGTH_MAX:
         return ""
+    code = code.rstrip(" \n")
     programs = set[str]()
+    assignments = arguments = ""
     offset = 0
     while offset < len(code):
-        if not (step := _PLAIN_STEP.match(code, offset)) or step[1] in _SHELL_WORDS:
+        if not (step := _PLAIN_STEP.match(code, offset)) or step["program"] in _SHELL_WORDS:
             return ""
-        programs.add(step[1])
+        programs.add(step["program"])
+        assignments += step["assignments"]
+        arguments += step["arguments"] + (step["more"] or "")
         offset = step.end()
-    return " ".join(programs)
+    assigned = re.findall(r"\b(\w++)=", assignments, re.ASCII)
+    expanded = re.findall(r"\$\{?(\w+)", assignments + arguments, re.ASCII)
+    return " ".join({*programs, *assigned, *expanded})
 
 
 def _find_last_job_uses(code: str) -> str:

@@ -176,6 +176,10 @@ CASES = {
         "1\n[0]",
     ),
     "status of a program": ("true", "false", "echo $?", "1\n[0]"),
+    "a short status after a long one": ("sh -c 'exit 42'", "false", "echo $?", "1\n[0]"),
+    "a long status after a short one": ("false", "sh -c 'exit 42'", "echo $?", "42\n[0]"),
+    "a program removes the file": ("A=1", "rm 0/main; false", "echo $? $A", "1 1\n[0]"),
+    "a reference can assign": ("declare -n R='a[i++]'", "echo $R", "echo $i", "1\n[0]"),
     "a program renames the directory": (
         "mkdir a; cd a",
         "mv ../a ../b",
@@ -336,8 +340,21 @@ def test_programs_get_variables_that_dash_drops_and_any_number_of_them(tmp_path:
         ("true", False),
         ("echo 'a $b; cd' \"c\" 2>&1 | /bin/cat >out && ls -l *\n", False),
         ("cd . && true", False),
+        ('# list\nA=1 B="$HOME" ls "${HOME}" $PWD/[a]* &>out\n\n', False),
+        ('grep -c "a$\\|\\"b" /dev/null || find . ! -name a \\\n -exec echo $? {} \\;', False),
+        ("cat <<'E' >out\nA=$((B = 1)) '\nE\ncat >out <<E\nA=1\nE", False),
+        ("false", False),
+        ("no-such-program", True),
         ("true; cd ..", True),
-        ("false", True),
+        ("cat <<'E'\nE\nA=1\ncat <<'E'\nE", True),
+        ("cat <<E\n$((A = 1))\nE", True),
+        ("cat <<E\nE\\\n\nA=1\nE", True),
+        ("A=1 0<<E\nE", True),
+        ("A=1 >out", True),
+        ("POSIXLY_CORRECT=1 true", True),
+        ("echo \\>&1", True),
+        ("echo $[A=1]", True),
+        ('echo "\\\\"; A=1; echo "\\\\"', True),
         ("echo ${A:=1}", True),
         ('echo "$((A = 1))"', True),
         ("echo {A}>out", True),
@@ -381,6 +398,17 @@ def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
     run("A=late")
     assert "does not keep the changes of this command" in server.communicate()[0]
     assert run("echo $A") == "late\n[0]"
+
+
+def test_a_program_that_ends_late_leaves_a_newer_file_alone(tmp_path: Path) -> None:
+    run = Session(tmp_path)
+    run("true")
+    server = run.start("echo; cat; false")
+    assert server.stdout is not None
+    server.stdout.readline()
+    run("A=late; exit 42")
+    server.communicate()
+    assert run("echo $? $A") == "42 late\n[0]"
 
 
 @ALL_SHELLS

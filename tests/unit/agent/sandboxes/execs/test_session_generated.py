@@ -33,7 +33,9 @@ GRAMMAR = {
         [[ -o posix ]] || function @SHADOW { command echo mine; }
     """,
     "END": "@CHANGE, @CHANGE, @CHANGE, end() { declare @NAME=1 IFS=@VALUE list; EXIT; }; end",
-    "PLAIN": "true, false, cd @DIRECTORY, cd @DIRECTORY && false",
+    "PLAIN": """
+        true, false, cd @DIRECTORY, cd @DIRECTORY && false, @NAME=1 printenv @NAME, cat <<E⏎A=1⏎E
+    """,
     "NAME": "A, B, OLD, HOME, TERM, PS4",
     "VALUE": r"""
         1, '', Ab, 'a  b', "it's", '"$x`\', $'a\nb', $'\xff\t', é, '*', -n, :, $'\ndeclare -i A=1\n'
