@@ -1,6 +1,7 @@
 """The entry point of `prismctl`."""
 
 import gc
+import importlib.util
 import io
 import os
 import select
@@ -25,6 +26,8 @@ def main() -> None:
         sys.exit(f"prismctl: {problem}")
     # Imports create many long-lived objects. Garbage collection during the imports costs 10 ms.
     gc.set_threshold(_GC_THRESHOLD)
+    # Protobuf imports its implementation in Python even if it uses that in C: 3 % of a command.
+    _import_at_first_use("google.protobuf.internal", "python_message")
     from prism_cli.app import app
     from prism_cli.settings import COMPLETE_VARIABLE
 
@@ -69,6 +72,17 @@ class WaitingInput(io.RawIOBase):
         """Wait for data or EOF, and return the number of bytes read."""
         select.select([self._file], [], [])
         return self._file.readinto(buffer) or 0
+
+
+def _import_at_first_use(package: str, module: str) -> None:
+    """Make `from PACKAGE import MODULE` run the module only when one of its names is used."""
+    name = f"{package}.{module}"
+    if name in sys.modules or not (spec := importlib.util.find_spec(name)) or not spec.loader:
+        return
+    spec.loader = importlib.util.LazyLoader(spec.loader)
+    lazy = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(lazy)
+    setattr(sys.modules[package], module, lazy)
 
 
 def _prepare_streams() -> None:

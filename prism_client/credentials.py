@@ -9,8 +9,8 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from prism_client.errors import ClientError
 from prism_contract.operator_file import config_directory
@@ -20,8 +20,7 @@ from prism_contract.operator_file import config_directory
 _RENEWAL = "renewal "
 
 
-@dataclass(frozen=True, slots=True)
-class Renewal:
+class Renewal(NamedTuple):
     """How to get the next token after a login with an identity provider.
 
     Attributes:
@@ -108,7 +107,7 @@ def store_token(addresses: Iterable[str], token: str, renewal: Renewal | None = 
                 if token:
                     credentials[address] = token
                 if renewal is not None:
-                    credentials[_RENEWAL + address] = json.dumps(asdict(renewal))
+                    credentials[_RENEWAL + address] = json.dumps(renewal._asdict())
             _write(path, credentials)
     except OSError as error:
         raise ClientError(f"{path}: {error.strerror}") from None

@@ -4,8 +4,7 @@ Control nodes, the client and the gateway all use `Condition`, so they all give 
 explanation.
 """
 
-from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from prism_contract.errors import NodeUnreachableError, PrismError
 from prism_contract.reasons import CLUSTER_FAULTS, RECREATE, REPEAT, has_trait
@@ -52,8 +51,7 @@ _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
 _REPEAT_AFTER_S: Final = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Condition:
+class Condition(NamedTuple):
     """The state of a sandbox that is not running, or was restarted, with the reason.
 
     Attributes:

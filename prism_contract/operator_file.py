@@ -8,9 +8,8 @@ data directory.
 import json
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from prism_contract.addresses import is_local
 from prism_contract.tokens import split_token
@@ -20,8 +19,7 @@ FILE_NAME: Final = "operator.json"
 _PACKAGE_FILE: Final = Path("/var/lib/prism") / FILE_NAME
 
 
-@dataclass(frozen=True, slots=True)
-class OperatorLogin:
+class OperatorLogin(NamedTuple):
     """The content of the file.
 
     Attributes:
@@ -36,7 +34,7 @@ class OperatorLogin:
 
     def encode(self) -> bytes:
         """Return the text of the file."""
-        return json.dumps(asdict(self), indent=2).encode() + b"\n"
+        return json.dumps(self._asdict(), indent=2).encode() + b"\n"
 
 
 def config_directory() -> Path:

@@ -1,9 +1,8 @@
 """Parses amounts of CPU, memory and time, such as `500m`, `256Mi` and `1h30m`."""
 
 import re
-from decimal import Decimal
 from numbers import Integral
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import (
@@ -14,6 +13,9 @@ from prism_contract.limits import (
 )
 from prism_contract.names import shorten
 from prism_contract.numerals import is_integer, parse_decimal, parse_integer
+
+if TYPE_CHECKING:
+    from decimal import Decimal
 
 _BYTE_UNITS: Final = {
     "": 1,
@@ -36,6 +38,13 @@ DURATION_S_MAX: Final = 100 * 366 * 86400.0
 PRIORITIES: Final = {"interactive": 100, "normal": 0, "batch": -100}
 
 
+def _multiply(number: str, factor: int) -> "Decimal":
+    """Return a product that is exact, unlike one of floats."""
+    from decimal import Decimal  # few commands of prismctl need it
+
+    return Decimal(number) * factor
+
+
 def parse_cpu(text: str, most: int = CPU_MILLICORES_MAX) -> int:
     """Return millicores: `500m` is half a core, `2` and `0.5` count cores.
 
@@ -54,7 +63,7 @@ def parse_cpu(text: str, most: int = CPU_MILLICORES_MAX) -> int:
             f"{shorten(text)} is not an amount of CPU; write cores, such as 2 or 0.5, "
             "or thousandths, such as 500m"
         ) from None
-    millicores = Decimal(number) * scale  # exact, unlike a float
+    millicores = _multiply(number, scale)
     if not 1 <= millicores <= most:
         raise InvalidArgumentError(f"{shorten(text)} is out of range: 1m to {most // 1000}")
     if millicores % 1:
@@ -80,7 +89,7 @@ def parse_bytes(text: str, least: int = MIB) -> int:
         raise InvalidArgumentError(
             f"{shorten(text)} is not a size; write a number with Ki, Mi, Gi or Ti, such as 256Mi"
         )
-    size = int(Decimal(match[1]) * _BYTE_UNITS[match[2] or ""])
+    size = int(_multiply(match[1], _BYTE_UNITS[match[2] or ""]))
     if not 1 <= size <= _INT64_MAX:
         raise InvalidArgumentError(f"{shorten(text)} is out of range: above 0, below 8Ei")
     if size < least and not match[2]:

@@ -44,7 +44,7 @@ def test_a_wrong_command_is_explained(words: str, meant: str) -> None:
         (["--help"], r"grpc|rich|yaml|google.protobuf|asyncio|typer"),
         (["exec", "-h"], r"prism_cli\..*\.(commands?|logs|cp)"),
         (["exec", "-h"], r"prism_client\.aio\.copying|prism_formats.*|typing_extensions"),
-        (["exec", "-h"], r"prism\.(access|cluster|history|image|node|project)|tomllib"),
+        (["exec", "-h"], r"prism\.(access|cluster|history|image|node|project)|tomllib|decimal"),
         (["ls", "-h"], r"prism_client\.aio\.operations\.(commands|sandboxes)"),
     ],
 )
@@ -55,6 +55,16 @@ def test_only_the_needed_modules_are_loaded(
     command = [sys.executable, "-c", f"{script}; print(*sys.modules)"]
     loaded = subprocess.check_output(command, env=environment, text=True).splitlines()[-1].split()
     assert [name for name in loaded if re.fullmatch(unwanted, name)] == []
+
+
+@pytest.mark.parametrize("implementation", ["upb", "python"])
+def test_protobuf_loads_its_code_in_python_only_if_it_uses_it(
+    environment: dict[str, str], implementation: str
+) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "prism_cli", "exec", "-h"]
+    env = environment | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
+    imports = subprocess.run(command, env=env, text=True, capture_output=True, check=True).stderr
+    assert ("google.protobuf.text_format" in imports) == (implementation == "python")
 
 
 @pytest.mark.parametrize(
