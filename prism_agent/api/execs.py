@@ -15,7 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.gating import apply_policies
 from prism_agent.api.ports import BackgroundTask, PortService
-from prism_agent.api.requests import Context, read_start
+from prism_agent.api.requests import Context, expect_chunks, read_start
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.execs import streams
@@ -163,6 +163,7 @@ class AgentService(PortService):
     ) -> AsyncIterator[Any]:
         """Run a command, and stream its output until it ends or the client disconnects."""
         start: sandbox_pb2.ExecStart = await read_start(request_iterator)
+        expect_chunks(context, sandbox_pb2.ExecRequest, "stdin")
         validate_start(start)
         if start.wait_ready:
             await self._sandboxes.ready(start.sandbox)
@@ -239,6 +240,7 @@ class AgentService(PortService):
     ) -> AsyncIterator[sandbox_pb2.ExecResponse]:
         """Stream the output of an exec, from any position on."""
         start: sandbox_pb2.AttachStart = await read_start(request_iterator)
+        expect_chunks(context, sandbox_pb2.AttachExecRequest, "stdin")
         if start.after_sequence < 0:
             raise InvalidArgumentError(
                 "start.after_sequence: must not be negative", field="start.after_sequence"

@@ -12,7 +12,7 @@ import grpc.aio
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.requests import Context
+from prism_agent.api.requests import Context, expect_chunks
 from prism_agent.api.write_conditions import (
     changed,
     check_condition,
@@ -163,6 +163,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             check_attributes(first.attributes)
             check_condition(first)
             modified_ns = _modified_ns(first)
+            expect_chunks(context, sandbox_pb2.WriteFileRequest, "data")
 
             async def write(call: Files) -> sandbox_pb2.FileInfo:
                 finish = await _receive_file(first, request_iterator, modified_ns, call)
@@ -355,7 +356,7 @@ async def _send_failure(
 
 
 async def _write(file: NewFile, request: sandbox_pb2.WriteFileRequest) -> None:
-    data = request.data  # each access to the field copies it
+    data = request.data  # each access to the field of a message copies it
     if len(data) > limits.CHUNK_BYTES_MAX:
         raise InvalidArgumentError(
             f"data: {len(data)} bytes; use up to {limits.CHUNK_BYTES_MAX} in a message",

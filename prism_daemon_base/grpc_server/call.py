@@ -415,6 +415,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Make `read` return undecoded bytes from now on, for a handler that forwards them."""
         self._deserialize = None
 
+    def decode_with(self, deserialize: Callable[[bytes], Any]) -> None:
+        """Make `read` decode messages with this function from now on."""
+        self._deserialize = deserialize
+
     def admit_client(self) -> None:
         """Give the client the limits of an authenticated client."""
         if self._connection.is_anonymous:

@@ -27,8 +27,8 @@ class FileAccess:
 class NewFile(Protocol):
     """A file that is being written. It is discarded if the call ends before `finish`."""
 
-    async def write(self, data: bytes) -> None:
-        """Append data."""
+    async def write(self, data: bytes | memoryview) -> None:
+        """Append data, which must not change. The next method may raise the error of this one."""
 
     async def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]

@@ -74,18 +74,27 @@ class FileCall:
             InvalidArgumentError: The sandbox does not have the user of the call.
             SandboxGoneError: The call was ended, because the sandbox has ended.
         """
+        return await self.start(work, *arguments, **named)
+
+    def start(
+        self,
+        work: Callable[Concatenate[SandboxFiles, _Parameters], _Result],
+        *arguments: _Parameters.args,
+        **named: _Parameters.kwargs,
+    ) -> "asyncio.Future[_Result]":
+        """Like `run`, but the function runs even if nobody waits for it."""
         if self._closing is not None:
             raise SandboxGoneError(self._end_reason)
-        try:
-            # The sandbox can block the thread. It is safe to abandon, because `end` stops it, and
-            # closes its files only after it has returned.
-            return await start_in_thread(
-                self._work.run,
-                lambda: self._run_in_thread(work, *arguments, **named),
-                pool=self._executor,
-            )
-        except StoppedError:
-            raise SandboxGoneError(self._end_reason) from None
+
+        def step() -> _Result:
+            try:
+                return self._work.run(lambda: self._run_in_thread(work, *arguments, **named))
+            except StoppedError:
+                raise SandboxGoneError(self._end_reason) from None
+
+        # The sandbox can block the thread. It is safe to abandon, because `end` stops it, and
+        # closes its files only after it has returned.
+        return start_in_thread(step, pool=self._executor)
 
     async def wait_readable(self, descriptor: int) -> None:
         """Wait until one of the call's descriptors is readable. Must not run twice at once.

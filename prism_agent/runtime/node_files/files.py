@@ -109,17 +109,28 @@ class NodeFiles(FileCall, Files):
         return _NewTree(self, unpacker, path)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _NewFile:
+    """The thread writes one chunk while the event loop receives the next one."""
+
     call: FileCall
     pending: PendingFile
+    #: The last write, or the one that has failed.
+    writing: asyncio.Future[None] | None = None
 
-    async def write(self, data: bytes) -> None:
-        await self.call.run(lambda _: self.pending.write(data))
+    async def write(self, data: bytes | memoryview) -> None:
+        writing = self.call.start(lambda _: self.pending.write(data))
+        # The call can end before anybody reads the error, and asyncio would log it.
+        writing.add_done_callback(lambda it: it.cancelled() or it.exception())
+        if self.writing is not None:
+            await self.writing
+        self.writing = writing
 
     async def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
     ) -> sandbox_pb2.FileInfo:
+        if self.writing is not None:
+            await self.writing
         return await self.call.run(lambda _: self.pending.finish(mode, modified_ns, attributes))
 
 

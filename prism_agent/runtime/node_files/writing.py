@@ -34,7 +34,7 @@ class PendingFile:
             self._directory, self._name = tree.parent_of_file(path)
             self._descriptor = tree.create_temporary(self._directory)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         """Append data."""
         view = memoryview(data)
         with translate_os_errors(self._path):

@@ -54,6 +54,7 @@ enum event_type {
     EVENT_SENT,     /* everything was sent after a write with `report` */
     EVENT_CLOSED,   /* value: HTTP/2 error code; nothing follows for this call */
     EVENT_STOP_ACKED,     /* the client has acknowledged that the server is stopping; `call` is 0 */
+    EVENT_JOINED_MESSAGE, /* value: the address of a message with its prefix; it is valid as long as the event */
 };
 
 /* The header of an event, which precedes the event's data. */
@@ -88,6 +89,8 @@ struct connection {
     nghttp2_session *session;
     struct call *calls;
     struct buffer events, headers;
+    /* The message of the only EVENT_JOINED_MESSAGE in `events`. */
+    struct buffer joined;
     int64_t timeout;
     /* Size of the headers that are currently arriving, as clients count it. */
     size_t headers_size;
@@ -105,7 +108,7 @@ struct connection {
 
 /* The events or output that Python reads now. The connections use this memory in turn: if each had its own, thousands of them would
  * keep gigabytes after long messages. */
-static _Thread_local struct buffer output, reported;
+static _Thread_local struct buffer output, reported, reported_joined;
 
 /* ── Buffers ── */
 
@@ -331,6 +334,15 @@ static size_t message_size(const uint8_t *prefix) {
     return (size_t)prefix[1] << 24 | (size_t)prefix[2] << 16 | (size_t)prefix[3] << 8 | prefix[4];
 }
 
+/* Report a message that has arrived in pieces. If possible, take its buffer, which saves a copy. */
+static int report_joined(struct connection *connection, int32_t id, struct buffer *in) {
+    if (connection->joined.data != NULL)
+        return report(connection, EVENT_MESSAGE, id, in->data[0] & 1, in->data + PREFIX_BYTES, in->size - PREFIX_BYTES);
+    connection->joined = *in;
+    *in = (struct buffer){0};
+    return report(connection, EVENT_JOINED_MESSAGE, id, (int64_t)(uintptr_t)connection->joined.data, NULL, 0);
+}
+
 /* Report the complete messages in the data, and keep the rest. */
 static int cut(struct connection *connection, struct call *call, int32_t id, const uint8_t *data, size_t size) {
     struct buffer *in = &call->in;
@@ -366,10 +378,9 @@ static int cut(struct connection *connection, struct call *call, int32_t id, con
             widen(connection, call, id, PREFIX_BYTES + length);
         if (!is_too_long && in->size < PREFIX_BYTES + length)
             continue; /* Memory for the rest is taken when it arrives: the size in a prefix is untrusted. */
-        int error = is_too_long ? report(connection, EVENT_TOO_LONG, id, 0, NULL, 0)
-                                : report(connection, EVENT_MESSAGE, id, in->data[0] & 1, in->data + PREFIX_BYTES, length);
         call->is_ignored = is_too_long;
         count(connection, 0, in->size);
+        int error = is_too_long ? report(connection, EVENT_TOO_LONG, id, 0, NULL, 0) : report_joined(connection, id, in);
         release(in);
         if (error)
             return error;
@@ -540,6 +551,7 @@ void prism_http2_close(struct connection *connection) {
     while (connection->calls != NULL)
         free_call(connection, connection->calls);
     release(&connection->events);
+    release(&connection->joined);
     release(&connection->headers);
     /* The bytes that Python has counted. */
     count(connection, 0, connection->stored);
@@ -634,7 +646,9 @@ size_t prism_http2_events(struct connection *connection, const uint8_t **data) {
         return 0;
     release(&reported);
     reported = connection->events;
-    connection->events = (struct buffer){0};
+    release(&reported_joined);
+    reported_joined = connection->joined;
+    connection->events = connection->joined = (struct buffer){0};
     *data = reported.data;
     return reported.size;
 }

@@ -38,6 +38,10 @@ class EventType(enum.IntEnum):
     STOP_ACKED = 6
 
 
+#: EVENT_JOINED_MESSAGE of connection.c, which `events` turns into a MESSAGE.
+_JOINED_MESSAGE: Final = 7
+#: What precedes a message: its flags, and its size.
+_PREFIX: Final = struct.Struct(">BI")
 #: An event of a call: an `EventType`, the call's stream id, a value and data.
 Event = tuple[int, int, int, bytes]
 
@@ -186,6 +190,10 @@ class Http2Connection:
             if length:
                 events.append((kind, call, value, bytes(text[position : position + length])))
                 position += length
+            elif kind == _JOINED_MESSAGE:
+                flags, length = _PREFIX.unpack(_view(value, _PREFIX.size, _READ_ONLY))
+                message = bytes(_view(value + _PREFIX.size, length, _READ_ONLY))
+                events.append((EventType.MESSAGE, call, flags & 1, message))
             else:
                 events.append((kind, call, value, b""))
         return events

@@ -81,7 +81,11 @@ static int32_t read_events(struct connection *server, int32_t call) {
         struct event event;
         memcpy(&event, data + position, sizeof event);
         position += sizeof event + event.size;
-        if (event.type > EVENT_STOP_ACKED || position > size)
+        if (event.type > EVENT_JOINED_MESSAGE || position > size)
+            abort();
+        const uint8_t *joined = (const uint8_t *)(uintptr_t)event.value;
+        if (event.type == EVENT_JOINED_MESSAGE
+            && (joined != reported_joined.data || PREFIX_BYTES + message_size(joined) != reported_joined.size))
             abort();
         if (random_below(2))
             call = event.call;
