@@ -5,6 +5,7 @@ import contextlib
 import logging
 import time
 from pathlib import Path
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -28,6 +29,9 @@ from prism_contract.image_names import split_owner
 from prism_contract.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
+
+#: The message of a sandbox that counts as idle, although `prism-agent --stop` has ended it.
+_SHUT_DOWN: Final = "its node was shut down"
 
 
 class AdoptHandler:
@@ -186,7 +190,8 @@ class AdoptHandler:
         )
         if restores_from_history and record.phase is Phase.STOPPING:
             # Otherwise `StopHandler.end_processes` has ended it, and has written its disk.
-            was_running = record.wanted.desired is Desired.STOPPED or record.reason == IDLE_TIMEOUT
+            is_idle = record.reason == IDLE_TIMEOUT and record.message != _SHUT_DOWN
+            was_running = record.wanted.desired is Desired.STOPPED or is_idle
         if (
             was_running
             and record.wanted.reschedules
@@ -220,7 +225,7 @@ def _let_calls_wake(record: Record) -> None:
         return
     if parse_spec(wanted.spec).on_idle == sandbox_pb2.ON_IDLE_STOP:
         record.reason = IDLE_TIMEOUT
-        record.message = "its node was shut down"
+        record.message = _SHUT_DOWN
 
 
 def _mark_stopped_if_up(record: Record) -> None:
