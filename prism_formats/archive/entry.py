@@ -133,11 +133,11 @@ def encode(entry: Entry) -> bytes:
     if not records:
         return header + sparse_map
     data = b"".join(map(_record, records, records.values()))
-    return b"".join((_pax_header(len(data)), data, padding(len(data)), header, sparse_map))
+    return b"".join((pax_header(len(data)), data, padding(len(data)), header, sparse_map))
 
 
 @functools.lru_cache(maxsize=256)
-def _pax_header(size: int) -> bytes:
+def pax_header(size: int) -> bytes:
     """Return the header of the records that apply to the next entry."""
     return _ustar(b"PaxHeader", b"x", mode=0o644, uid=0, gid=0, size=size, seconds=0, target=b"")
 

@@ -12,7 +12,7 @@ from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
 from prism_formats.archive.attributes import drop_privileges, read_attributes
 from prism_formats.archive.directories import Check, DirectoryWalk, no_check, reopen
-from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.entry import END, Entry, Kind, padding
 from prism_formats.archive.parts import Part, PartBuilder
 from prism_formats.archive.problems import Problem, reason
 from prism_formats.archive.reader import EXTENTS_MAX, PATH_BYTES_MAX
@@ -170,7 +170,7 @@ class Packer(PartBuilder):
                     elif child.is_symlink():
                         target = system.readlink(name, dir_fd=directory)
                         status = system.stat(name, dir_fd=directory, follow_symlinks=False)
-                        self._add(encode(self._entry(path, Kind.SYMLINK, status, target)))
+                        self._add_header(self._entry(path, Kind.SYMLINK, status, target))
                     else:
                         file = system.open(
                             name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory
@@ -200,7 +200,7 @@ class Packer(PartBuilder):
     def _add_entry(self, entry: Entry) -> None:
         if not self.keeps_privileges:
             drop_privileges(entry)
-        self._add(encode(entry))
+        self._add_header(entry)
 
     def _in_archive(self, path: bytes) -> bytes:
         return self._name + b"/" + path if path else self._name

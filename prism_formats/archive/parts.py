@@ -6,11 +6,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from prism_contract.errors import PrismError, SandboxGoneError
-from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.limits import CHUNK_BYTES_MAX, KIB
+from prism_formats.archive.entry import BLOCK, Entry, encode
 from prism_formats.archive.problems import Problem, reason
 
 #: A part is sent after this time even if it is small, so that the receiver sees progress.
 _FLUSH_INTERVAL_S: Final = 0.5
+#: A part is sent at this size. The last small file still fits, and needs no part of its own.
+_FLUSH_BYTES: Final = CHUNK_BYTES_MAX - 64 * KIB
 
 
 @dataclass(slots=True)
@@ -34,7 +37,7 @@ class PartBuilder:
 
     def __init__(self) -> None:
         self.data_bytes = 0
-        self._pieces: list[bytes] = []
+        self._pieces: list[bytes | Entry] = []
         self._size = 0
         self._problems: list[Problem] = []
         self._sent_s = time.monotonic()
@@ -43,12 +46,21 @@ class PartBuilder:
         self._pieces.append(data)
         self._size += len(data)
 
+    def _add_header(self, entry: Entry) -> None:
+        """Add the headers of an entry, which must not change afterwards."""
+        if entry.attributes or entry.extents is not None:  # their size is hard to estimate
+            self._add(encode(entry))
+            return
+        # Packing small files takes 15 % less time if no system calls run between the encodings.
+        self._pieces.append(entry)
+        self._size += 3 * BLOCK + len(entry.path) + len(entry.target)
+
     def _is_due(self) -> bool:
-        return self._size >= CHUNK_BYTES_MAX or time.monotonic() - self._sent_s > _FLUSH_INTERVAL_S
+        return self._size >= _FLUSH_BYTES or time.monotonic() - self._sent_s > _FLUSH_INTERVAL_S
 
     def _flush(self, *, is_damaged: bool = False) -> Iterator[Part]:
         """Yield all buffered data and problems as parts."""
-        data = b"".join(self._pieces)
+        data = b"".join([encode(it) if isinstance(it, Entry) else it for it in self._pieces])
         problems = self._problems
         self._problems = []
         self._pieces = []

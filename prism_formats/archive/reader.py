@@ -22,6 +22,7 @@ from prism_formats.archive.entry import (
     Entry,
     Kind,
     byte_sum,
+    pax_header,
 )
 from prism_formats.checkpoints import checkpoint
 
@@ -42,6 +43,10 @@ _FILE_SIZE_MAX: Final = 2**63 - 1
 _TIME_MAX_NS: Final = 2**63 - 1
 #: Each decimal number with so many digits is below `_FILE_SIZE_MAX`.
 _SAFE_DIGITS_MAX: Final = 18
+#: So many entries are parsed before the handler gets them. If the parser and the handler's system
+#: calls take turns for each file, they displace each other in the CPU's caches, and small files
+#: take 15 % longer.
+_BATCH_ENTRIES: Final = 256
 
 _MAGIC: Final = b"ustar\0"
 _ZEROS: Final = bytes(BLOCK)
@@ -59,6 +64,15 @@ _KINDS: Final = {
 _RECORDS: Final = frozenset({b"path", b"linkpath", b"size", b"uid", b"gid", b"mtime"})
 _SPARSE: Final = b"GNU.sparse."
 _TIME: Final = re.compile(rb"(-?)([0-9]{1,18})(?:\.([0-9]*))?")
+#: The headers of a regular file with a short path and plain numbers, and perhaps an exact time.
+_USUAL_FILE: Final = re.compile(
+    rb"(?:%s30 mtime=([1-8][0-9]{9})\.([0-9]{9})\n.{482})?"
+    rb"((.{100})([0-7]{7})\0([0-7]{7})\0([0-7]{7})\0([0-7]{11})\0([0-7]{11})\0)"
+    rb"([0-7]{6})\0 (0\0{100}.{88}\0{167})" % re.escape(pax_header(30)),
+    re.DOTALL,
+)
+#: The base of each of its six numbers.
+_OCTAL: Final = (8,) * 6
 
 _Steps: TypeAlias = Generator[None, None, None]
 
@@ -102,6 +116,8 @@ class ArchiveReader:
         self._fed_bytes = 0
         #: Remaining budget for the additional headers of the next entry, in bytes.
         self._header_bytes = HEADER_BYTES_MAX
+        #: Parsed entries whose data has arrived, each with the input from its data on.
+        self._batch: list[tuple[Entry, memoryview]] = []
         self._steps = self._read_archive()
         next(self._steps)
 
@@ -121,12 +137,34 @@ class ArchiveReader:
             return
         self._fed_bytes += len(data)
         self._data = memoryview(data)
-        next(self._steps, None)
+        try:
+            next(self._steps, None)
+        except ArchiveError:
+            self._hand_over()  # the entries before the error are valid
+            raise
+        self._hand_over()
 
     def close(self) -> None:
         """Free all buffered data. Otherwise it stays until the next garbage collection."""
         self._steps.close()
+        self._batch = []
         self._data = memoryview(b"")
+
+    def _hand_over(self) -> None:
+        """Call the handler for each entry of the batch."""
+        batch = self._batch
+        self._batch = []
+        unparsed = self._data
+        handler = self._handler
+        for entry, data in batch:
+            checkpoint()
+            self._data = data  # for `position`
+            handler.begin(entry)
+            if entry.kind is Kind.FILE:
+                if size := entry.data_bytes:
+                    handler.write(data[:size])
+                handler.end()
+        self._data = unparsed
 
     def _take_at_hand(self, size: int) -> bytes:
         """Return the next bytes if they have all arrived, and otherwise none. `_take` is slower."""
@@ -175,6 +213,7 @@ class ArchiveReader:
         while True:
             block = self._take_at_hand(BLOCK) or (yield from self._take(BLOCK))
             if block == _ZEROS:
+                self._hand_over()
                 self.is_complete = True
                 return
             header = extended if extended and block == extended.block else _Header(block)
@@ -193,6 +232,35 @@ class ArchiveReader:
                 yield from self._read_entry(header, defaults | records)
                 records = {}
                 self._header_bytes = HEADER_BYTES_MAX
+                if not defaults:
+                    self._read_usual_files()
+
+    def _read_usual_files(self) -> None:
+        """Read files that match `_USUAL_FILE` and have arrived whole. Stop at anything else.
+
+        The result is that of `_read_entry`, in less than half of the time.
+        """
+        while found := _USUAL_FILE.match(self._data):
+            seconds, fraction, before, path, *numbers, after = found.groups()
+            # The pattern allows only digits, and this is a hot path.
+            mode, uid, gid, size, time_s, checksum = map(int, numbers, _OCTAL)  # type: ignore[misc]
+            path = path.rstrip(b"\0")
+            data = self._data[found.end() :]
+            # The pattern leaves fewer than 256 bytes that are not zero.
+            is_intact = byte_sum(before + after) + EMPTY_CHECKSUM == checksum
+            padded = size + -size % BLOCK
+            if not is_intact or padded > len(data) or b"\0" in path or path.endswith(b"/"):
+                return
+            time_ns = int(seconds + fraction) if seconds else time_s * 10**9  # type: ignore[misc]
+            self._data = data
+            self._add(Entry(path, Kind.FILE, mode & 0o7777, uid, gid, time_ns, size), padded)
+
+    def _add(self, entry: Entry, padded: int) -> None:
+        """Add an entry to the batch. The next `padded` bytes are its data, and have arrived."""
+        self._batch.append((entry, self._data))
+        self._data = self._data[padded:]
+        if len(self._batch) == _BATCH_ENTRIES:
+            self._hand_over()
 
     def _read_entry(self, header: "_Header", records: dict[bytes, bytes]) -> _Steps:
         entry = header.entry(records)
@@ -212,6 +280,10 @@ class ArchiveReader:
                 entry.size = stored
             if entry.data_bytes != stored:
                 raise ArchiveError("the size of a sparse file is wrong")
+        if stored + padding <= len(self._data):
+            self._add(entry, stored + padding)
+            return
+        self._hand_over()
         self._handler.begin(entry)
         if entry.kind is not Kind.FILE:
             yield from self._skip(stored + padding)

@@ -28,7 +28,7 @@ _PROBLEM_BYTES: Final = 32
 
 
 class NewFile(ABC):
-    """A file that is being written under a temporary name."""
+    """A file that is being written under a temporary name, or without one."""
 
     def __init__(self, entry: Entry) -> None:
         #: The file's data extents, the index of the current extent, and the bytes written to it.
