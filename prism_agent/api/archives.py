@@ -1,6 +1,7 @@
 """The service for archives of the files in the sandboxes of this node."""
 
 from collections.abc import AsyncIterator
+from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -16,7 +17,7 @@ class ArchiveService(FileService):
 
     async def ReadArchive(
         self, request: sandbox_pb2.ReadArchiveRequest, context: Context
-    ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
+    ) -> AsyncIterator[Any]:
         """Stream a file or a directory as an archive."""
         async with self._read(request.sandbox, context) as call:
             async for part in call.read_archive(request):

@@ -8,6 +8,8 @@ from typing import Protocol
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_contract.rpc.chunks import Chunk
+
 
 @dataclass(frozen=True, slots=True)
 class FileAccess:
@@ -91,10 +93,8 @@ class Files(Protocol):
         at the limit.
         """
 
-    def read_archive(
-        self, request: sandbox_pb2.ReadArchiveRequest
-    ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
-        """Yield an archive of a file or a directory."""
+    def read_archive(self, request: sandbox_pb2.ReadArchiveRequest) -> AsyncIterator[Chunk]:
+        """Yield an archive of a file or a directory. Each chunk is a `ReadArchiveResponse`."""
 
     async def write_archive(
         self, path: bytes, name: bytes, owner: str, *, keep_owners: bool, as_edits: bool

@@ -20,6 +20,7 @@ from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.rpc.chunks import Chunk
 from prism_formats.archive.problems import Problem
 from prism_formats.archive.reader import ArchiveError
 from prism_formats.archive.system import system
@@ -84,18 +85,17 @@ class NodeFiles(FileCall, Files):
             if events := await self.run(lambda _: watch.read()):
                 yield sandbox_pb2.WatchFilesResponse(events=events)
 
-    async def read_archive(
-        self, request: sandbox_pb2.ReadArchiveRequest
-    ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
+    async def read_archive(self, request: sandbox_pb2.ReadArchiveRequest) -> AsyncIterator[Chunk]:
         """Yield an archive of a file or a directory."""
         path = request.path
         name = request.name
         with_privileges = request.with_privileges
         parts = await self.run(archives.start_reading, path, name, self.ids, with_privileges)
         while (part := await self.run(archives.next_part, parts, path)) is not None:
-            yield sandbox_pb2.ReadArchiveResponse(
-                data=part.data, problems=_to_protos(part.problems), is_damaged=part.is_damaged
+            response = sandbox_pb2.ReadArchiveResponse(
+                problems=_to_protos(part.problems), is_damaged=part.is_damaged
             )
+            yield Chunk(response, "data", part.data)
 
     async def write_archive(
         self, path: bytes, name: bytes, owner: str, *, keep_owners: bool, as_edits: bool
