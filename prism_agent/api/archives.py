@@ -6,7 +6,7 @@ from typing import Any
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.files import FileService, uploading
-from prism_agent.api.requests import Context
+from prism_agent.api.requests import Context, expect_chunks
 from prism_agent.guest.files.base import Files
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_user
@@ -41,6 +41,7 @@ class ArchiveService(FileService):
         if first.owner and first.keep_owners:
             raise InvalidArgumentError("owner: leave out keep_owners", field="owner")
         validate_user(first.owner, "owner")
+        expect_chunks(context, sandbox_pb2.WriteArchiveRequest, "data")
         paths = (each.decode(errors="replace") for each in (first.path, first.name) if each)
 
         async def write(call: Files) -> sandbox_pb2.WriteArchiveResponse:

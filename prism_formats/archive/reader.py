@@ -126,7 +126,7 @@ class ArchiveReader:
         """Number of bytes parsed. During `EntryHandler.begin`, the offset of the file's data."""
         return self._fed_bytes - len(self._data)
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         """Parse the next piece of the archive. Data after its end is ignored.
 
         Raises:

@@ -110,7 +110,7 @@ class ArchiveWriter(ABC):
         """Whether the end of the archive was read."""
         return self._reader.is_complete
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         """Write the next piece of the archive.
 
         Raises:

@@ -41,7 +41,7 @@ class NewFile(Protocol):
 class NewTree(Protocol):
     """An archive that is being unpacked."""
 
-    async def write(self, data: bytes, is_damaged: bool) -> None:
+    async def write(self, data: bytes | memoryview, is_damaged: bool) -> None:
         """Unpack the next part. With `is_damaged`, the sender could not read the current file."""
 
     async def finish(self) -> sandbox_pb2.WriteArchiveResponse:

@@ -181,7 +181,7 @@ def start_writing(
 
 
 def write_part(
-    tree: SandboxFiles, unpacker: Unpacker, data: bytes, is_damaged: bool, path: bytes
+    tree: SandboxFiles, unpacker: Unpacker, data: bytes | memoryview, is_damaged: bool, path: bytes
 ) -> None:
     """Write the next part of an archive.
 

@@ -140,7 +140,7 @@ class _NewTree:
     unpacker: Unpacker
     path: bytes
 
-    async def write(self, data: bytes, is_damaged: bool) -> None:
+    async def write(self, data: bytes | memoryview, is_damaged: bool) -> None:
         await self.call.run(archives.write_part, self.unpacker, data, is_damaged, self.path)
 
     async def finish(self) -> sandbox_pb2.WriteArchiveResponse:
