@@ -423,6 +423,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Give the client the limits of an authenticated client."""
         if self._connection.is_anonymous:
             self._connection.admit()
+        self._uncounted_bytes_max = _UNCOUNTED_BYTES_MAX
 
     async def write(self, message: Any) -> None:
         """Send a message. Waits while the client does not read."""

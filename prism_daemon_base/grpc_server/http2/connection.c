@@ -677,6 +677,11 @@ int prism_http2_is_over(struct connection *connection) {
     return !nghttp2_session_want_read(connection->session) && !nghttp2_session_want_write(connection->session);
 }
 
+/* Return whether the connection goes on, and has nothing to send. */
+int prism_http2_is_waiting(struct connection *connection) {
+    return nghttp2_session_want_read(connection->session) && !nghttp2_session_want_write(connection->session);
+}
+
 static int begin(
     struct connection *connection, struct call *call, int32_t id, const uint8_t *headers, size_t size, bool is_end) {
     static const uint8_t status[] = ":status\000200\0content-type\0application/grpc";

@@ -81,6 +81,7 @@ def load_library() -> Any:
         ("events", size, (pointer, into)),
         ("output", ctypes.c_ssize_t, (pointer, into, size)),
         ("is_over", number, (pointer,)),
+        ("is_waiting", number, (pointer,)),
         ("call", call, (pointer, data, size)),
         ("start", number, (pointer, call, data, size)),
         ("write", number, (pointer, call, data, size, number)),
@@ -213,6 +214,11 @@ class Http2Connection:
     def is_over(self) -> bool:
         """Whether no more data can arrive, and all output has been sent."""
         return bool(self._library.prism_http2_is_over(self._connection))
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether more data can arrive, and there is nothing to send."""
+        return bool(self._library.prism_http2_is_waiting(self._connection))
 
     def call(self, headers: bytes) -> int:
         """Start a call, and return its stream id. Call `output` before you use the id.

@@ -72,7 +72,9 @@ class Http2Protocol(asyncio.Protocol):
             return
         self._has_received = True
         self._handle_events()
-        self._schedule_flush()
+        # HTTP/2 answers most data with nothing, such as each message of Raft.
+        if self._transport is not None and not self._http2.is_waiting:
+            self._schedule_flush()
 
     def _refuse(self, data: bytes, error: ProtocolError) -> None:
         """Close the connection, because `data` violates the protocol."""
@@ -158,6 +160,8 @@ class Http2Protocol(asyncio.Protocol):
         try:
             while not self._is_paused and (data := self._http2.output(self._output_bytes)):
                 transport.write(data)
+                if len(data) < self._output_bytes:  # nothing more is pending
+                    break
         except ProtocolError as error:
             logger.error("%s: %s", self.peer, error.message)
             self.abort()
