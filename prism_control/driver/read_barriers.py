@@ -40,6 +40,8 @@ class ReadBarriers:
 
     def request_index(self, core: Core) -> None:
         """Request a read index for the new reads, if a leader is known."""
+        if not self._new:
+            return
         # Cancelled reads are dropped even without a leader, so that they do not pile up.
         self._new = [read for read in self._new if not read.done()]
         if self._new and core.leader:

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 #: The longest election timeout. A shorter failure, such as a reconnect, is not reported.
 _GRACE_S: Final = 2.0
-#: As often as the leader sends heartbeats, which carry the result to the followers.
+#: During a failure: as often as the leader sends heartbeats, which carry the result to followers.
 _CHECK_INTERVAL_S: Final = 0.1
 
 
@@ -95,23 +95,29 @@ class PeerHealth:
                 if error.cause not in logged[peer_id]:
                     logged[peer_id].add(error.cause)
                     logger.warning("%s", error.text)
-            await asyncio.sleep(_CHECK_INTERVAL_S)
+            # No error can begin before the longest current failure has lasted for `_GRACE_S`.
+            failing_s = max(map(self._failing_s, self._peers()), default=0.0)
+            await asyncio.sleep(max(_GRACE_S - failing_s, _CHECK_INTERVAL_S))
 
     def _peers(self) -> list[Member]:
         return [it for it in self._driver.configuration.members if it.id != self._me.id]
 
-    def _error(self, peer: Member) -> PeerError | None:
+    def _failing_s(self, peer: Member) -> float:
+        """Return for how long a peer has lacked a stream, or has made no progress."""
         broken_s = self._transport.broken_since_s(peer.id)
         replication = self._driver.core.replication
         progress = replication.progress.get(peer.id) if replication is not None else None
-        is_stuck = progress is not None and progress.ticks_since_progress * TICK_S >= _GRACE_S
-        if not is_stuck and (broken_s is None or time.monotonic() - broken_s < _GRACE_S):
+        stuck_s = 0.0 if progress is None else progress.ticks_since_progress * TICK_S
+        return stuck_s if broken_s is None else max(stuck_s, time.monotonic() - broken_s)
+
+    def _error(self, peer: Member) -> PeerError | None:
+        if self._failing_s(peer) < _GRACE_S:
             return None
         me = self._me
         if error := self._transport.link_error(peer.id):
             text = f"{me.name} cannot reach {peer.name} at {peer.raft_address}: {error.text}"
             return PeerError(error.cause, text)
-        if broken_s is not None:
+        if self._transport.broken_since_s(peer.id) is not None:
             return PeerError(
                 Cause.NO_INBOUND,
                 f"{peer.name} does not connect to {me.name} at {me.raft_address}, although the "

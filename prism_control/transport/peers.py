@@ -119,10 +119,10 @@ class PeerLink:
                 self._wake.notify()
                 return
             request = raft_pb2.ExchangeRequest(
-                messages=self._take_batch(),
-                time_ms=time.time_ns() // 1_000_000,
-                peer_errors=self._peer_errors(),
+                messages=self._take_batch(), time_ms=time.time_ns() // 1_000_000
             )
+            if errors := self._peer_errors():
+                request.peer_errors.extend(errors)
             if (keys := self._generated_keys()) != self._sent_keys:
                 request.generated_keys.extend(keys)
                 self._sent_keys = keys
@@ -409,7 +409,8 @@ class Transport:
 
     def record_errors(self, peer: MemberId, errors: Sequence[raft_pb2.PeerError]) -> None:
         """Record what a request of a peer reports about the other members."""
-        self.reported_errors[peer] = {error.member_id: error.text for error in errors}
+        # Each request calls this, and a loop over a repeated field is slow even if it is empty.
+        self.reported_errors[peer] = {it.member_id: it.text for it in errors} if errors else {}
 
     def record_contact(self, peer: MemberId) -> None:
         """Record that a message from a peer has just arrived."""
