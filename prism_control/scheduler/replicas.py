@@ -138,7 +138,8 @@ class NodeRoles:
         return self._targets_with_root if self._needs_root(row) else self._targets
 
     def _needs_root(self, row: SavedRow) -> bool:
-        if not row.is_snapshot:
+        # If all targets have root, the answer changes nothing.
+        if len(self._targets) == len(self._targets_with_root) or not row.is_snapshot:
             return False
         machine = self._machine
         # If the node that saved it was removed, its holders show whether it needs root.
@@ -312,9 +313,11 @@ class ReplicaPlanner:
         noticed = [*islice(self._noticed, _ROWS_PER_PASS)]
         references = dict.fromkeys((*self._unexamined[-_ROWS_PER_PASS:], *noticed))
         for row in filter(None, map(rows.get, references)):
-            for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
-                if _is_missing(machine, nodes, gap) or self._admit_crowded(machine, nodes, gap):
-                    self._add_gap(gap, row.owner, now_ms)
+            gap = _Gap(row.reference, False)
+            if _needs_node_replica(machine, nodes, row) or self._admit_crowded(machine, nodes, gap):
+                self._add_gap(gap, row.owner, now_ms)
+            if nodes.stores and _is_missing(machine, nodes, gap := _Gap(row.reference, True)):
+                self._add_gap(gap, row.owner, now_ms)
         for reference in noticed:
             del self._noticed[reference]
         del self._unexamined[-_ROWS_PER_PASS:]
@@ -338,7 +341,7 @@ class ReplicaPlanner:
         has_room = len(self._widened) < _WIDENED_MAX and gap not in self._postponed
         has_turn = has_room or gap.reference in self._noticed
         row = machine.catalogue.rows[gap.reference]
-        if gap.in_store or not has_turn or not _is_crowded(machine, nodes, row):
+        if not has_turn or not _is_crowded(machine, nodes, row):
             return False
         self._widened.add(gap)
         return True
@@ -379,8 +382,11 @@ class ReplicaPlanner:
     ) -> ReplicaTask | None:
         """Return the task that fills a gap; None means that no node can do that now."""
         catalogue = machine.catalogue
-        pauses = self._backoffs.get(gap, {})
         row = catalogue.rows[gap.reference]
+        candidates = (_writers if gap.in_store else _receivers)(machine, nodes, row)
+        if not candidates:
+            return None
+        pauses = self._backoffs.get(gap, {})
         busy = self._tasks_by_node[gap.in_store]
         previous = catalogue.rows.get(row.previous)
         # Nodes that have the previous object need only the changed chunks.
@@ -401,7 +407,6 @@ class ReplicaPlanner:
                 -free_bytes,
             )
 
-        candidates = (_writers if gap.in_store else _receivers)(machine, nodes, row)
         suitable = [node for node in candidates if pauses.get(node.id, (0, 0))[1] <= now_ms]
         if not gap.in_store:
             since_ms = self._missing_by_owner.get(row.owner, {}).get(gap, now_ms)
@@ -553,6 +558,8 @@ def _gets_replicas(catalogue: Catalogue, row: SavedRow) -> bool:
 def _is_crowded(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
     """Return whether an object has enough replicas, but they fail together and need not."""
     catalogue = machine.catalogue
+    if len(nodes.staying) < 2:
+        return False
     if not _gets_replicas(catalogue, row) or catalogue.store_of(row) in nodes.stores:
         return False
     staying = nodes.staying.intersection(catalogue.holders(row))
@@ -562,11 +569,12 @@ def _is_crowded(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
 
 
 def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
-    if not _gets_replicas(machine.catalogue, row):
+    catalogue = machine.catalogue
+    if not _gets_replicas(catalogue, row):
         return False
-    copies = _copies_of(machine.catalogue, row)
-    staying = nodes.staying.intersection(machine.catalogue.holders(row))
-    if machine.catalogue.store_of(row) in nodes.stores:
+    copies = _copies_of(catalogue, row)
+    staying = nodes.staying.intersection(catalogue.holders(row))
+    if catalogue.store_of(row) in nodes.stores:
         return len(staying) + 1 < copies
     has_fixed_node = not nodes.staying <= nodes.grouped
     return len(staying) < copies or (has_fixed_node and staying <= nodes.idle)
