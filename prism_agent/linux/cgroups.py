@@ -9,6 +9,7 @@ agents on one machine do not affect each other's sandboxes.
 import contextlib
 import errno
 import os
+import re
 import signal
 import time
 from abc import ABC, abstractmethod
@@ -163,6 +164,9 @@ class Cgroups(Protocol):
     def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
 
+    def count_processes(self, name: str) -> int:
+        """Return the number of processes in a cgroup. Each thread counts as one."""
+
     def usage(self, name: str) -> CgroupUsage:
         """Return the current usage of a cgroup."""
 
@@ -261,9 +265,9 @@ def read_needed_memory(usage: Path, prefix: str = "") -> int:
         usage: The file with the memory in use.
         prefix: The name prefix of the counters that include child cgroups.
     """
-    caches = {f"{prefix}active_file", f"{prefix}inactive_file"}
-    counters = (line.split() for line in read_text(usage.with_name("memory.stat")).splitlines())
-    return max(0, read_number(usage) - sum(int(size) for name, size in counters if name in caches))
+    counters = "\n" + read_text(usage.with_name("memory.stat"))
+    caches = re.findall(rf"\n{prefix}(?:in)?active_file ([0-9]+)", counters)
+    return max(0, read_number(usage) - sum(map(int, caches)))
 
 
 class CgroupsBase(ABC):

@@ -221,13 +221,17 @@ class CgroupsV1(CgroupsBase):
         """Return the current usage of a cgroup."""
         return CgroupUsage(
             memory_bytes=read_number(self._file(name, "memory.usage_in_bytes")),
-            processes=read_number(self._file(name, "pids.current"))
-            if "pids" in self._controllers
-            else len(self.threads(name)),
+            processes=self.count_processes(name),
             oom_kills=self.oom_kills(name),
             cpu_ns=self.cpu_ns(name),
             memory_limit_bytes=read_number(self._file(name, "memory.limit_in_bytes")),
         )
+
+    def count_processes(self, name: str) -> int:
+        """Return the number of processes in a cgroup. Each thread counts as one."""
+        if "pids" not in self._controllers:
+            return len(self.threads(name))
+        return read_number(self._file(name, "pids.current"))
 
     def oom_kills(self, name: str) -> int:
         """Return the number of processes in a cgroup that the kernel killed for lack of memory."""

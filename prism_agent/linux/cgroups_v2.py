@@ -200,11 +200,15 @@ class CgroupsV2(CgroupsBase):
         path = f"{self._root}/{name}"
         return CgroupUsage(
             memory_bytes=read_number(f"{path}/memory.current"),
-            processes=read_number(f"{path}/pids.current"),
+            processes=self.count_processes(name),
             oom_kills=self.oom_kills(name),
             cpu_ns=self.cpu_ns(name),
             memory_limit_bytes=read_number(f"{path}/memory.max"),
         )
+
+    def count_processes(self, name: str) -> int:
+        """Return the number of processes in a cgroup. Each thread counts as one."""
+        return read_number(f"{self._root}/{name}/pids.current")
 
     def cpu_ns(self, name: str) -> int | None:
         """Return the CPU time that a cgroup has used."""

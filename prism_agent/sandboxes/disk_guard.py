@@ -62,12 +62,12 @@ class DiskGuard:
 
     async def run(self) -> None:
         """Watch the disk until cancelled."""
+        unwritten_max = _UNWRITTEN_SHARE * psutil.virtual_memory().total
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_queues())
             while True:
                 await asyncio.sleep(_CHECK_INTERVAL_S)
                 disk = psutil.disk_usage(str(self._data))
-                unwritten_max = _UNWRITTEN_SHARE * psutil.virtual_memory().total
                 if disk.free > reserve_bytes(disk.total) + unwritten_max:
                     self._history = DiskHistory()
                     continue

@@ -27,6 +27,8 @@ MESSAGE_BYTES_MAX: Final = 32 * MIB
 _HEADER_BYTES: Final = 4
 #: A message takes memory only as it arrives, in pieces of this size.
 _PIECE_BYTES: Final = MIB // 4
+#: The agent receives this much at once, so that a request and its size need only one wait.
+_AHEAD_BYTES: Final = 4096
 #: A worker has encoded a message before it sends the first byte. The rest may take this long.
 MESSAGE_TIMEOUT_S: Final = 120.0
 #: All waits for the messages of one job together: four times its CPU time.
@@ -132,6 +134,8 @@ class ToWorker(_Channel):
         self.left_s = JOB_TIMEOUT_S
         #: The monotonic time at which the current call fails.
         self._deadline_s = 0.0
+        #: What was received beyond the last piece.
+        self._ahead = b""
 
     def receive(self, size_bytes_max: int) -> FromWorker:
         """Return the next message. Raises a ProtocolError too."""
@@ -152,7 +156,9 @@ class ToWorker(_Channel):
         # The socket's own timeout ends a silence, but each byte restarts it.
         if time.monotonic() > self._deadline_s:
             raise ProtocolError("its messages take too long")
-        return super()._read_piece(size_bytes)
+        data = self._ahead or super()._read_piece(max(size_bytes, _AHEAD_BYTES))
+        self._ahead = data[size_bytes:]
+        return data[:size_bytes]
 
 
 class ToAgent(_Channel):

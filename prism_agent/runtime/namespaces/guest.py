@@ -33,7 +33,7 @@ class NamespaceGuest(ProcessGuest):
         cgroups = self._location.cgroups
         if cgroups is None or self._has_volumes:
             return True
-        return cgroups.usage(self._location.cgroup).processes != count_threads(self._process.pid)
+        return cgroups.count_processes(self._location.cgroup) != count_threads(self._process.pid)
 
     @property
     def cpu_footprint(self) -> CpuFootprint:
