@@ -124,7 +124,7 @@ first_attempt_s: ContextVar[float | None] = ContextVar("first_attempt_s", defaul
 
 def accept_request_id(text: str) -> str:
     """Return the request id that a client has sent, or a new one if it is empty or invalid."""
-    return text if _VALID_REQUEST_ID.fullmatch(text) else f"{random.getrandbits(64):016x}"
+    return text if text and _VALID_REQUEST_ID.fullmatch(text) else f"{random.getrandbits(64):016x}"
 
 
 def accept_known_recoveries(text: str) -> str:

@@ -109,7 +109,7 @@ class QuietOwners:
     """
 
     def __init__(self) -> None:
-        #: When each owner last had work.
+        #: When each owner last had work. The entry of the latest owner is outdated.
         self._last_s: FIFOCache[str, float] = FIFOCache(_OWNERS_MAX)
         self._latest: str | None = None
         self._latest_s = -math.inf
@@ -122,10 +122,12 @@ class QuietOwners:
         Returns:
             Whether this owner had no recent work, but another owner had.
         """
+        before_s = self._latest_s
         if owner != self._latest:
+            before_s = self._last_s.get(owner, -math.inf)
+            if self._latest is not None:
+                self._last_s[self._latest] = self._latest_s
             self._latest = owner
             self._other_s = self._latest_s
         self._latest_s = now_s
-        before_s = self._last_s.get(owner, -math.inf)
-        self._last_s[owner] = now_s
         return now_s - before_s > _QUIET_S and now_s - self._other_s < _OTHERS_BUSY_S

@@ -178,14 +178,20 @@ class KeyedNotifier:
         for key in (*self._waiters, *self._watches):
             self.notify(key)
 
-    async def wait(self, key: str) -> None:
-        """Wait for the next notification of a key."""
-        waiter = asyncio.get_running_loop().create_future()
+    async def wait(self, key: str, end_s: float | None = None) -> bool:
+        """Wait for the next notification of a key. Return False if loop time `end_s` is first."""
+        loop = asyncio.get_running_loop()
+        waiter = loop.create_future()
         waiters = self._waiters.setdefault(key, set())
         waiters.add(waiter)
+        # Each create waits here, and a plain timer is much cheaper than `asyncio.timeout_at`.
+        timer = None if end_s is None else loop.call_at(end_s, wake, waiter)
         try:
             await waiter
+            return self._waiters.get(key) is not waiters  # `notify` removes the set
         finally:
+            if timer is not None:
+                timer.cancel()
             waiters.discard(waiter)
             if not waiters and self._waiters.get(key) is waiters:
                 del self._waiters[key]

@@ -132,8 +132,7 @@ def span(name: str) -> AbstractContextManager[object]:
 
 def sandbox_span(name: str, sandbox_id: str) -> AbstractContextManager[object]:
     """Return a context manager that records a child of the span stored by `remember`, if any."""
-    parent = _parent_spans.get(sandbox_id, "")
-    if _tracer is None or not parent:
+    if _tracer is None or not (parent := _parent_spans.get(sandbox_id)):
         return _NO_SPAN
     attributes = {"prism.sandbox": sandbox_id}
     return _tracer.start_as_current_span(name, _context_of(parent), attributes=attributes)
@@ -159,4 +158,4 @@ def remember(sandbox_id: str, parent: str = "") -> None:
 
 def forget(sandbox_id: str) -> str:
     """Remove and return the span that `remember` stored for a sandbox; empty if there is none."""
-    return _parent_spans.pop(sandbox_id, "")
+    return "" if _tracer is None else _parent_spans.pop(sandbox_id, "")

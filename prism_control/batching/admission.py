@@ -93,18 +93,15 @@ class AdmissionControl:
         Raises:
             OverloadedError: More creates arrive than this control node can serve.
         """
-        if not await self._wait_to_create(_CALL_COST + count * _CREATE_COST, project, client):
+        cost = _CALL_COST + count * _CREATE_COST
+        if not await self._wait(self._clients, cost, project, client, _WAIT_MAX_S):
             raise self._refusal(1)
 
     async def admit_group(self, calls: int, project: str, client: str) -> None:
         """Like `admit_creates`, for a group of calls that each create one sandbox."""
         cost = _CALL_COST + calls * _GROUPED_COST
-        if not await self._wait_to_create(cost, project, client, calls):
+        if not await self._wait(self._clients, cost, project, client, _WAIT_MAX_S, calls):
             raise self._refusal(calls)
-
-    async def _wait_to_create(self, cost: int, project: str, client: str, calls: int = 1) -> bool:
-        late_s = asyncio.get_running_loop().time() + _WAIT_MAX_S
-        return await self._wait(self._clients, cost, project, client, late_s, calls)
 
     async def admit_deletes(self, count: int, project: str, client: str) -> None:
         """Wait until a batch of deletes may begin. It is never refused."""
@@ -125,7 +122,7 @@ class AdmissionControl:
         cost: int,
         project: str = "",
         client: str = "",
-        late_s: float = math.inf,
+        wait_max_s: float = math.inf,
         calls: int = 1,
     ) -> bool:
         loop = asyncio.get_running_loop()
@@ -136,7 +133,7 @@ class AdmissionControl:
         if self._spent < _TURN_COST:
             self._spent += cost
             return True
-        waiter = _Waiter(loop.create_future(), cost, late_s, calls)
+        waiter = _Waiter(loop.create_future(), cost, loop.time() + wait_max_s, calls)
         queue.push(project, client, [(waiter, cost)])
         return await waiter.turn
 

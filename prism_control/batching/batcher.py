@@ -374,7 +374,7 @@ class Batcher:
     @property
     def has_pending(self) -> bool:
         """Whether any request waits, even if it is not due yet."""
-        return any(queue.items for queue in self._queues)
+        return bool(self._others.items or self._creates.items or self._deletes.items)
 
     def take(self) -> Sequence[EntryBatch]:
         """Return the entries to propose now; empty if no request is due.
@@ -425,9 +425,11 @@ class Batcher:
     def _can_take(self, queue: RequestQueue) -> bool:
         """Return whether a queue has a request that can be proposed."""
         # Each iteration of the driver asks this for each queue, and most queues are empty.
-        if not queue.items or not self._in_flight_left(queue):
+        if not queue.items:
             return False
-        return queue.items.can_pop(self._filter_for(queue))
+        if queue.in_flight >= _IN_FLIGHT_SHARED_MAX and not self._in_flight_left(queue):
+            return False
+        return queue is not self._deletes or queue.items.can_pop(self._filter_for(queue))
 
     def _filter_for(self, queue: RequestQueue) -> PopFilter[PendingRequest] | None:
         """Return the filter that keeps a client's deletes behind its creates, or None."""

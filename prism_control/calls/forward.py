@@ -177,7 +177,7 @@ class Forwarder:
         deadline_s = time.monotonic() + time_left_s(context)
         leader_deadline_s = min(deadline_s, time.monotonic() + _LEADER_WAIT_S)
         metadata = caller.metadata.get() or context.invocation_metadata() or ()
-        forwarded = any(key == FORWARDED for key, _ in metadata)
+        forwarded = FORWARDED in dict(metadata)
         if forwarded and not self._view.leads and begun is None:
             await wait_for_leader(self._view, min(time_left_s(context), _ELECTED_WAIT_S))
         #: The error of an attempt that may still be committed. Later attempts do not change that.

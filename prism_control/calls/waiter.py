@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, cast
 
 from prism_contract.causes import REQUESTED, Condition
@@ -191,19 +191,20 @@ class SandboxWaiter:
             raise _not_ready(before.id, row)
         return row
 
-    async def _wait_start(
+    def _wait_start(
         self,
         sandbox_id: str,
         reached: Callable[[SandboxRow], bool],
         deadline_s: float,
         *,
         waits_for_node: bool = False,
-    ) -> SandboxRow:
+    ) -> Awaitable[SandboxRow]:
         def check(row: SandboxRow | None) -> bool:
             if row is None or _has_ended(row):
                 raise _not_ready(sandbox_id, row)
-            may_wait = waits_for_node or is_recovering_from_history(row)
-            if row.wait_reason == NO_SUITABLE_NODE and not may_wait:
+            if row.wait_reason == NO_SUITABLE_NODE and not (
+                waits_for_node or is_recovering_from_history(row)
+            ):
                 raise WrongStateError(
                     f"sandbox {row.name}: {row.message}{_refusals(row)}",
                     reason=NO_SUITABLE_NODE,
@@ -211,7 +212,7 @@ class SandboxWaiter:
                 )
             return reached(row)
 
-        return cast("SandboxRow", await self.wait_until(sandbox_id, check, deadline_s))
+        return cast("Awaitable[SandboxRow]", self.wait_until(sandbox_id, check, deadline_s))
 
     async def wait_deleted(self, row: SandboxRow, deadline_s: float) -> SandboxRow:
         """Return a sandbox when its node has removed everything that belongs to it.
@@ -236,21 +237,11 @@ class SandboxWaiter:
         self, sandbox_id: str, done: Callable[[SandboxRow | None], bool], deadline_s: float
     ) -> SandboxRow | None:
         """Return a sandbox when `done` accepts it. `done` gets None if the sandbox is gone."""
-        row = self._api.machine().sandbox_by_id(sandbox_id)
-        if done(row):
-            # Return before a timer is created, because a batch waits for up to a thousand
-            # sandboxes.
-            return row
-        if asyncio.get_running_loop().time() >= deadline_s - DEADLINE_MARGIN_S:
-            raise _deadline_error(sandbox_id, row)
-        try:
-            # One timer for the whole wait, because thousands of calls may wait at the same time.
-            async with asyncio.timeout_at(deadline_s - DEADLINE_MARGIN_S):
-                while not done(row):
-                    await self._api.sandbox_changed.wait(sandbox_id)
-                    row = self._api.machine().sandbox_by_id(sandbox_id)
-        except TimeoutError:
-            raise _deadline_error(sandbox_id, row) from None
+        end_s = deadline_s - DEADLINE_MARGIN_S
+        while not done(row := self._api.machine().sandbox_by_id(sandbox_id)):
+            is_late = asyncio.get_running_loop().time() >= end_s
+            if is_late or not await self._api.sandbox_changed.wait(sandbox_id, end_s):
+                raise _deadline_error(sandbox_id, row)
         return row
 
 

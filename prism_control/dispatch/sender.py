@@ -193,19 +193,20 @@ class Sender:
                     session.secrets.add(use.name)
                     await self._send_secret(context, use.name, write)
         self._metrics.dispatch_size.observe(len(assignments))
-        ids = (row.id for row in assignments)
-        traces = {each: span for each in ids if (span := tracing.forget(each))}
-        batch = agent_pb2.AssignmentBatch(
-            term=context.term,
-            assignments=map(assignment_proto, assignments),
-            traces=traces,
-            complete=complete,
-            index=context.machine.applied_index,
-        )
-        for number, row in enumerate(assignments):
+        # The parts are filled in place, because protobuf encodes and parses a part to copy it.
+        response = agent_pb2.SessionResponse()
+        batch = response.assignments
+        batch.term = context.term
+        batch.complete = complete
+        batch.index = context.machine.applied_index
+        add = batch.assignments.add
+        for row in assignments:
+            proto = assignment_proto(row, into=add())
             if row.spec.history_ms:
-                set_stream(batch.assignments[number], context.machine, row)
-        await write(agent_pb2.SessionResponse(assignments=batch))
+                set_stream(proto, context.machine, row)
+            if span := tracing.forget(row.id):
+                batch.traces[row.id] = span
+        await write(response)
 
     async def _send_secret(self, context: LeaderContext, name: str, write: Write) -> None:
         """Send the value of a secret, unless it was removed, has none, or cannot be decrypted."""

@@ -163,7 +163,7 @@ class NodePace:
     def count(self, name: str, kind: str, items: int, size: int) -> None:
         """Count a message, with the number of its reports or totals, and its size in bytes."""
         now_s = asyncio.get_running_loop().time()
-        bucket = self._buckets.pop(name, TokenBucket(1, _BURST_MAX_S))
+        bucket = self._buckets.pop(name, None) or TokenBucket(1, _BURST_MAX_S)
         self._buckets[name] = bucket
         bucket.charge(now_s, _MESSAGE_S[kind] + items * _ITEM_S + size * _BYTE_S)
         oldest = next(iter(self._buckets))

@@ -265,13 +265,15 @@ def _stays_paused(row: SandboxRow) -> bool:
     return is_paused and row.reason != IDLE_TIMEOUT
 
 
-def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.Assignment:
-    """Return the assignment of a sandbox for its agent.
+def assignment_proto(
+    row: SandboxRow, *, with_spec: bool = False, into: agent_pb2.Assignment | None = None
+) -> agent_pb2.Assignment:
+    """Return the assignment of a sandbox for its agent: the empty message `into`, or a new one.
 
     With `with_spec`, the spec is included even if the sandbox should not run.
     """
     # Setting fields is faster than passing them to the constructor, and most are empty.
-    proto = agent_pb2.Assignment()
+    proto = agent_pb2.Assignment() if into is None else into
     spec = row.spec
     proto.sandbox_id = row.id
     proto.name = row.name

@@ -245,10 +245,10 @@ class LeaderDuties:
     def _record_starts(self, events: list[Event]) -> None:
         """Measure how long starts took, and tell the followers, whose clients may wait for them."""
         ready = SandboxState.READY
-        for event in events:
-            if not isinstance(event, SandboxChanged) or event.row.state is not ready:
-                continue
+        starts = [it for it in events if type(it) is SandboxChanged and it.row.state is ready]
+        if starts:
             self._driver.announce_commits()
+        for event in starts:
             row = event.row
             # After a resume, the difference would be the age of the sandbox.
             was_ready = event.previous is not None and event.previous.ready_ms > 0

@@ -28,7 +28,7 @@ PROJECT_TOKENS_MAX: Final = 500
 OPERATOR: Final = 4
 
 
-class TokenRow(Struct, frozen=True, array_like=True, gc=False):
+class TokenRow(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     """A token.
 
     Attributes:

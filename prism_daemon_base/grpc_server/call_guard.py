@@ -211,14 +211,14 @@ class CallGuard:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
                 size = context.request_bytes if isinstance(request, Message) else 0
-                self._limiter.acquire(client, size, limit_key(identity))
+                self._limiter.acquire(client, size, project := limit_key(identity))
                 try:
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
-                    self._limiter.release(client, size, limit_key(identity))
+                    self._limiter.release(client, size, project)
                 if record is not None:
                     record.add_response(response)
                 return response

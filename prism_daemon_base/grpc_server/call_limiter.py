@@ -90,7 +90,9 @@ class CallLimiter:
 
     def _count_project(self, project: str, size: int, client: str, usage: _Usage) -> None:
         """Count a call of a project, or refuse it."""
-        own = self._projects.setdefault(project, _Usage())
+        own = self._projects.get(project)
+        if own is None:
+            own = self._projects[project] = _Usage()
         total = self._total
         if own.calls and (
             own.calls >= limits.project_limit(self._calls_max, total.calls - own.calls)

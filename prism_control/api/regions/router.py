@@ -84,7 +84,7 @@ class RegionRouter:
         metadata = caller.metadata.get()
         here = self._here()
         name = caller.metadata_text(metadata, REGION)
-        if name == HERE or is_region_pattern(name):
+        if name and (name == HERE or is_region_pattern(name)):
             name = ""
         # Another control node has routed this call already. Routing it again could cause a loop.
         is_passed_on = bool(caller.metadata_text(metadata, caller.ORIGIN))
@@ -130,7 +130,8 @@ class RegionRouter:
         named = getattr(request, "start", request)
         is_create = isinstance(request, pb.CreateSandboxRequest)
         for field in ("name", "near") if is_create else ("sandbox",):
-            reference = getattr(named, field, "")
+            if not (reference := getattr(named, field, "")):
+                continue
             region, slash, name = reference.partition("/")
             if slash and region:
                 setattr(named, field, name)

@@ -176,7 +176,8 @@ def _with_protection(
     """Return a spec with the defaults for the loss of a node, and of `history`."""
     row = machine.project(project)
     of_project = OnNodeLoss.RESTORE if row is not None and row.restores else OnNodeLoss.LOST
-    default = OnNodeLoss(request.spec.default_on_node_loss or of_project)
+    wanted = request.spec.default_on_node_loss
+    default = OnNodeLoss(wanted) if wanted else of_project
     if default is not OnNodeLoss.LOST and not request.spec.on_node_loss:
         obstacle = _obstacle_to(default, spec, request, machine)
         if obstacle is None:

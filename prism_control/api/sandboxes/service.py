@@ -70,6 +70,7 @@ from prism_control.state.commands import (
 from prism_control.state.events import SandboxChanged
 from prism_control.state.model import SandboxRow, SandboxState, is_asleep, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
+from prism_control.state.specs import OnNodeLoss
 from prism_daemon_base import caller, tracing
 from prism_daemon_base.grpc_server.relay.groups import GroupMethod
 
@@ -174,7 +175,8 @@ class SandboxServicer(DataPath):
             raise checked
         tracing.remember(command.sandbox_id)
         deadline_s = asyncio.get_running_loop().time() + left_s
-        await free_names(self._api, self._waiter, [command], deadline_s)
+        if request.name:
+            await free_names(self._api, self._waiter, [command], deadline_s)
         if request.wait_for_quota:
             row = await self._quota_queue.run(
                 command.project,
@@ -201,7 +203,8 @@ class SandboxServicer(DataPath):
         deadline_s: float,
         since_s: float | None = None,
     ) -> bytes:
-        await protect_creates(self._api, [row], deadline_s)
+        if row.spec.on_node_loss is OnNodeLoss.RESTORE:
+            await protect_creates(self._api, [row], deadline_s)
         if request.wait_until == sandbox_pb2.WAIT_UNTIL_READY:
             with tracing.span("wait until ready"):
                 row = await wait_created(

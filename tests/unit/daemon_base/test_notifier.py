@@ -38,3 +38,15 @@ async def test_cancelled_waiters_leave_nothing() -> None:
             async with asyncio.timeout(0):
                 await wait
     assert items_in(plain) == items_in(keyed) == 0
+
+
+async def test_a_wait_with_an_end_tells_whether_its_key_was_notified() -> None:
+    keyed = KeyedNotifier()
+    now_s = asyncio.get_running_loop().time()
+    async with asyncio.TaskGroup() as tasks:
+        patient = tasks.create_task(keyed.wait("a", now_s + 3600))
+        assert not await keyed.wait("a", now_s)
+        assert not patient.done()
+        keyed.notify("a")
+        assert await patient
+    assert items_in(keyed) == 0
