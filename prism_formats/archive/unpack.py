@@ -6,7 +6,6 @@ directory. Files get their final name when they are complete.
 """
 
 import contextlib
-import errno
 import os
 import secrets
 import stat
@@ -31,9 +30,6 @@ _OWNER_BITS: Final = 0o700
 #: Setuid and setgid. A file keeps them only if it also keeps its owner.
 _SET_ID_BITS: Final = 0o6000
 _NEW_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-_UNNAMED_FLAGS: Final = os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC
-#: The errors of a file system or a kernel without O_TMPFILE.
-_NO_UNNAMED_FILES: Final = (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT)
 #: A file with one of these modes has no secret, so it can have its mode while it is written.
 _PUBLIC_MODES: Final = (0o644, 0o755)
 #: Maximum total size of the extended attributes of the current directory and its ancestors. They
@@ -119,7 +115,6 @@ class Unpacker(ArchiveWriter):
         self._directories = [_Directory(is_new=False)]
         self._attributes_bytes = 0
         self._temporary = b".prism-" + secrets.token_hex(8).encode()
-        self._has_unnamed_files = True
 
     def close(self) -> None:
         """Finish the open directories, and remove an incomplete file."""
@@ -348,28 +343,17 @@ class _NewFile(NewFile):
         self._entry = entry
         self._is_public = entry.mode in _PUBLIC_MODES and not entry.attributes
         mode = entry.mode if self._is_public else 0o600
-        # A link to a free name saves 15 % over a check and a rename. In an old directory the name
-        # is often taken, and programs that watch it expect the event of a rename.
-        self._has_name = not (unpacker._directories[-1].is_new and unpacker._has_unnamed_files)
-        if not self._has_name:
-            try:
-                self._descriptor = system.open(b".", _UNNAMED_FLAGS, mode, dir_fd=self._directory)
-                return
-            except OSError as error:
-                if error.errno not in _NO_UNNAMED_FILES:
-                    raise
-            unpacker._has_unnamed_files = False
-            self._has_name = True
         self._descriptor = system.open(self._temporary, _NEW_FLAGS, mode, dir_fd=self._directory)
 
     def _write_at(self, data: memoryview, offset: int) -> int:
         return system.pwrite(self._descriptor, data, offset)
 
     def finish(self) -> None:
-        """Set the attributes, and give the file its final name, replacing a file or link."""
+        """Set the attributes, and rename the file to its final name, replacing a file or link."""
         entry = self._entry
         owners = self._unpacker._owners
         descriptor = self._descriptor
+        name = self._names[-1]
         if entry.extents is not None:
             system.truncate(descriptor, entry.size)
         # Most files have their owner and mode already, and asking costs less than setting them.
@@ -383,21 +367,10 @@ class _NewFile(NewFile):
         if status is None or stat.S_IMODE(status.st_mode) != entry.mode:
             system.chmod(descriptor, entry.mode if owners.are_kept else entry.mode & ~_SET_ID_BITS)
         system.utime(descriptor, ns=(entry.modified_ns, entry.modified_ns))
-        self._publish(self._names[-1])
+        check_replaceable(name, self._directory, lambda: self._unpacker._check_mount_point(name))
+        system.rename(self._temporary, name, src_dir_fd=self._directory, dst_dir_fd=self._directory)
         system.close(descriptor)
         self._descriptor = -1
-
-    def _publish(self, name: bytes) -> None:
-        directory = self._directory
-        if not self._has_name:
-            source = path_of(self._descriptor)
-            try:
-                system.link(source, name, dst_dir_fd=directory, follow_symlinks=True)
-                return
-            except FileExistsError:
-                system.link(source, self._temporary, dst_dir_fd=directory, follow_symlinks=True)
-        check_replaceable(name, directory, lambda: self._unpacker._check_mount_point(name))
-        system.rename(self._temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
 
     def close(self) -> None:
         """Remove the file, which is incomplete."""

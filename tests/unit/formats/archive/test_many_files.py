@@ -1,6 +1,5 @@
 """The shortcuts for small files give the same result as the general path."""
 
-import errno
 import os
 from contextlib import closing
 from pathlib import Path
@@ -11,10 +10,9 @@ import pytest
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 from prism_formats.archive.reader import ArchiveError, ArchiveReader
-from prism_formats.archive.system import redirected
 from prism_formats.archive.unpack import Unpacker
 from prism_formats.checkpoints import StoppedError, at_checkpoints
-from tests.rigs.file_trees import opened, pack, unpack
+from tests.rigs.file_trees import opened, pack
 from tests.rigs.tar_headers import header, pax
 
 TIME_NS = 1_700_000_000_123_456_789
@@ -103,17 +101,6 @@ def test_an_incomplete_file_does_not_appear_in_a_new_directory(tmp_path: Path) -
         unpacker.feed(file(b"d/a", bytes(5000))[:3000])
         assert not (tmp_path / "d/a").exists()
     assert os.listdir(tmp_path / "d") == []
-
-
-def test_a_file_system_without_unnamed_files_gets_all_files(tmp_path: Path) -> None:
-    def create(path: bytes, flags: int, mode: int = 0, *, dir_fd: int) -> int:
-        if flags & os.O_TMPFILE == os.O_TMPFILE:
-            raise OSError(errno.EOPNOTSUPP, "not supported")
-        return os.open(path, flags, mode, dir_fd=dir_fd)
-
-    with redirected(Mock(wraps=os, open=create)):
-        unpack(tmp_path, [file(b"d/a") + file(b"d/b") + END])
-    assert sorted(os.listdir(tmp_path / "d")) == ["a", "b"]
 
 
 def test_small_files_cause_no_small_parts(tmp_path: Path) -> None:
