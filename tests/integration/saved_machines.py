@@ -19,8 +19,12 @@ from tests.rigs.cluster import Cluster
 from tests.rigs.image_builder import busybox_image, file, layer
 
 IMAGE = "counter:1"
-#: Its number is only in memory. It ends when it finds a file.
-COUNTER = "n=0; until [ -e /done ]; do n=$((n + 1)); echo $n; sleep 0.1; done"
+#: Its number is only in memory. It ends when it finds a file. It waits without `sleep`, because in
+#: Debian's gVisor each process makes all later saves larger.
+COUNTER = (
+    "mkfifo /dev/shm/$$; exec 3<>/dev/shm/$$; "
+    "n=0; until [ -e /done ]; do n=$((n + 1)); echo $n; read -t 0.1 <&3 || :; done"
+)
 #: The program of a template, which can be asked for a word that it has only in memory.
 TEMPLATE = {
     "start": "word=$(cat /proc/sys/kernel/random/uuid); mkfifo /tmp/word; "

@@ -144,6 +144,22 @@ async def test_a_file_that_a_program_has_removed_is_saved_unless_it_is_too_large
         await fork.snapshot()
 
 
+async def test_a_save_kills_no_sandbox_whose_kernel_has_grown(cluster: Cluster) -> None:
+    sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
+    async with counting(sandbox) as counts_on:
+        await sandbox.exec("for n in $(seq 600); do /bin/busybox true; done", check=True)
+        await sandbox.snapshot()  # with Debian's gVisor, the kernel now has more than the limit
+        await counts_on("one")
+        try:
+            await sandbox.snapshot()
+        except PrismError as error:
+            assert "its kernel has grown" in error.message  # noqa: PT017  (only in old releases)
+        await counts_on("one")
+        await sandbox.update(memory="2Gi")
+        await sandbox.snapshot()
+        await counts_on("one")
+
+
 async def test_the_pause_of_e2b_freezes_a_sandbox_that_cannot_be_saved(cluster: Cluster) -> None:
     with run_gateway(cluster.control.api) as gateway:
         made = await asyncio.to_thread(gateway.create, templateID=IMAGE, timeout=3600)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from prism_agent.runtime.gvisor import save_limits
 from prism_agent.runtime.gvisor.release import RECOMMENDED
 from prism_contract.limits import MIB
 from prism_contract.names import shorten
@@ -18,7 +19,7 @@ _REMOVED_BYTES: Final = 64 * MIB
 _SOCKET: Final = re.compile(r"^\S+: (?:\S+ +){5}([0-9]+) ([^@\n].*)$", re.MULTILINE)
 #: The file in an error of gVisor.
 _FILE: Final = re.compile(r'gofer\.dentry\(\\*"([^"\\]+)')
-_ADVICE: Final = "End that program, or save only the files (--without-memory, with_memory=False)"
+_ONLY_FILES: Final = "save only the files (--without-memory, with_memory=False)"
 
 
 def check_sockets(listing: str) -> None:
@@ -50,6 +51,16 @@ def check_removed(sizes: Mapping[bytes, int], memory_bytes: int, listing: str) -
         )
 
 
+def check_heap(pid: int, memory_bytes: int, used_bytes: int) -> None:
+    """Raise an OSError if the sandbox's kernel, with this pid, lacks the memory for a save."""
+    if not save_limits.fits(memory_bytes, used_bytes, heap_bytes := save_limits.read_heap(pid)):
+        raise _refusal(
+            f"its kernel has grown to {heap_bytes // MIB} MiB, and needs several times that for a "
+            "save",
+            "Raise the memory limit",
+        )
+
+
 def explain_failure(output: str, listing: str) -> OSError:
     """Return the error for a checkpoint that runsc has ended with this output."""
     if (found := _FILE.search(output)) is None:
@@ -74,5 +85,6 @@ def _open_files(listing: str) -> Iterator[tuple[str, str]]:
         yield program[:16], file
 
 
-def _refusal(cause: str) -> OSError:
-    return OSError(errno.ETXTBSY, f"gVisor cannot save the sandbox, because {cause}. {_ADVICE}")
+def _refusal(cause: str, advice: str = "End that program") -> OSError:
+    text = f"gVisor cannot save the sandbox, because {cause}. {advice}, or {_ONLY_FILES}"
+    return OSError(errno.ETXTBSY, text)

@@ -41,7 +41,7 @@ from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.cgroup_runtime import START_LOG, CgroupRuntime
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.runtime.gvisor import bundle as gvisor_bundle
-from prism_agent.runtime.gvisor import image, release
+from prism_agent.runtime.gvisor import image, release, save_limits
 from prism_agent.runtime.gvisor.commands import CONTAINER
 from prism_agent.runtime.gvisor.guest import GvisorGuest
 from prism_agent.runtime.gvisor.resuming import Resume, describe_sandbox, find_obstacle
@@ -84,8 +84,6 @@ _TOO_LITTLE_MEMORY: Final = (
     f"limits.memory_bytes: gvisor needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
     "sandbox's own kernel uses part of it"
 )
-#: Memory for runsc's commands, and for the state of the sandbox's kernel, during a save.
-_SAVE_BYTES: Final = 512 * MIB
 #: Flags for a current release. The platform is how gVisor intercepts system calls. A resumed
 #: sandbox has other user ids and another name, so `resuming.py` compares the bundles itself.
 _CURRENT_FLAGS: Final = ("--platform=systrap", "--allow-suid", "--restore-spec-validation=ignore")
@@ -484,26 +482,29 @@ class GvisorRuntime(CgroupRuntime):
             self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
 
     def _set_save_limits(self, record: Record, during_save: bool) -> int:
-        """See `GvisorMemory`. During a save, each page is also in the cache of its file."""
+        """See `GvisorMemory`."""
         spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
         limits = copy.copy(limits_with_defaults(spec))
         processes_max = self._started_processes_max(record)
         if during_save and processes_max > max(2, limits.processes_max):
             raise OSError(errno.EINVAL, "its process limit was lowered: raise it, or restart it")
-        limits.memory_bytes = RuntimeState(record).memory_bytes
-        if during_save:
-            limits.memory_bytes = 2 * limits.memory_bytes + _SAVE_BYTES
-            limits.cpu_millicores += 1000
+        state = RuntimeState(record)
+        limits.memory_bytes = state.memory_bytes
         try:
+            if during_save:
+                limits.memory_bytes = save_limits.during_save(state.memory_bytes)
+                limits.cpu_millicores += 1000
+            elif self._cgroups:
+                usage = self._cgroups.needed_memory(state.cgroup), save_limits.read_heap(state.pid)
+                limits.memory_bytes = save_limits.after_save(state.memory_bytes, *usage)
             self._set_cgroup_limits(record, limits)
         except OSError as error:
             if during_save:
                 raise
             logger.warning("cannot lower the limits after a save", extra={"error": str(error)})
             # Version 1 of cgroups refuses a limit at which version 2 kills the sandbox.
-            cgroup = RuntimeState(record).cgroup
-            if self._cgroups and self._cgroups.needed_memory(cgroup) > limits.memory_bytes:
-                self._cgroups.kill(cgroup)
+            if self._cgroups and self._cgroups.needed_memory(state.cgroup) > limits.memory_bytes:
+                self._cgroups.kill(state.cgroup)
         return processes_max
 
     # ── kill and delete ──

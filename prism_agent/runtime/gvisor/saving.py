@@ -160,7 +160,9 @@ class GvisorMemory:
         """Stop the programs and write their memory. `file` gets the state and the execs."""
         commands = self._commands()
         execs = self.directory / "execs"
-        check_space(self.directory, self.cgroups.needed_memory(self.runtime_state.cgroup))
+        used_bytes = self.cgroups.needed_memory(self.runtime_state.cgroup)
+        check_space(self.directory, used_bytes)
+        obstacles.check_heap(self.runtime_state.pid, self.runtime_state.memory_bytes, used_bytes)
         with contextlib.ExitStack() as stack, contextlib.ExitStack() as held:
             (self.directory / UNFINISHED).touch(mode=0o600)
             stack.callback(self._clean_up)
