@@ -149,7 +149,9 @@ async def test_a_save_kills_no_sandbox_whose_kernel_has_grown(cluster: Cluster) 
     async with counting(sandbox) as counts_on:
         await sandbox.exec("for n in $(seq 600); do /bin/busybox true; done", check=True)
         await sandbox.snapshot()  # with Debian's gVisor, the kernel now has more than the limit
+        await sandbox.update(cpu=2)
         await counts_on("one")
+        assert not (await sandbox.info()).reason
         try:
             await sandbox.snapshot()
         except PrismError as error:

@@ -55,8 +55,8 @@ def check_heap(pid: int, memory_bytes: int, used_bytes: int) -> None:
     """Raise an OSError if the sandbox's kernel, with this pid, lacks the memory for a save."""
     if not save_limits.fits(memory_bytes, used_bytes, heap_bytes := save_limits.read_heap(pid)):
         raise _refusal(
-            f"its kernel has grown to {heap_bytes // MIB} MiB, and needs several times that for a "
-            "save",
+            f"too little memory is left: it uses {used_bytes // MIB} MiB, and its kernel has grown "
+            f"to {heap_bytes // MIB} MiB, which a save multiplies",
             "Raise the memory limit",
         )
 

@@ -456,9 +456,15 @@ class GvisorRuntime(CgroupRuntime):
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
         directory = self._journal.directory(record.sandbox_id)
         arguments = gvisor_bundle.arguments_in(directory / "bundle")
+        state = RuntimeState(record)
         if not (directory / UNFINISHED).exists():  # else the end of the save sets them
-            self._set_cgroup_limits(record, limits)
-        RuntimeState(record).memory_bytes = limits.memory_bytes
+            held = copy.copy(limits)
+            if self._cgroups and state.cgroup and 0 < state.memory_bytes <= limits.memory_bytes:
+                # The sandbox may still need what a save has added: see `save_limits.after_save`.
+                now_bytes = self._cgroups.usage(state.cgroup).memory_limit_bytes
+                held.memory_bytes = max(limits.memory_bytes, now_bytes)
+            self._set_cgroup_limits(record, held)
+        state.memory_bytes = limits.memory_bytes
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
         if arguments != self._arguments(record, limits):

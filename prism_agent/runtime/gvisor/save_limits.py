@@ -16,16 +16,17 @@ _SAVE_BYTES: Final = 512 * MIB
 #: A save adds up to this multiple of the heap. In release 20240729, 77 MiB grow to 373 MiB.
 _GROWTH: Final = 5
 #: The programs' memory is a file in memory, so the anonymous memory of the kernel is its heap.
-_HEAP: Final = re.compile(rb"^RssAnon:\s*([0-9]+) kB$", re.MULTILINE)
+#: A part of it can be in swap.
+_HEAP: Final = re.compile(rb"^(?:RssAnon|VmSwap):\s*([0-9]+) kB$", re.MULTILINE)
 
 
 def read_heap(pid: int) -> int:
     """Return the size of the heap of a sandbox's kernel; 0 if it has ended."""
     try:
-        found = _HEAP.search(Path(f"/proc/{pid}/status").read_bytes())
+        sizes = _HEAP.findall(Path(f"/proc/{pid}/status").read_bytes())
     except (FileNotFoundError, ProcessLookupError):
         return 0
-    return parse_integer(found[1]) * KIB if found else 0
+    return sum(map(parse_integer, sizes)) * KIB
 
 
 def during_save(limit_bytes: int) -> int:
@@ -34,8 +35,9 @@ def during_save(limit_bytes: int) -> int:
 
 
 def fits(limit_bytes: int, used_bytes: int, heap_bytes: int) -> bool:
-    """Return whether a save stays within its limit. Beyond that, Linux would kill the sandbox."""
-    return used_bytes + _GROWTH * heap_bytes <= during_save(limit_bytes)
+    """Return whether a sandbox stays within both limits. Beyond either, it would be killed."""
+    fits_during = used_bytes + _GROWTH * heap_bytes <= during_save(limit_bytes)
+    return fits_during and used_bytes <= after_save(limit_bytes, used_bytes, heap_bytes)
 
 
 def after_save(limit_bytes: int, used_bytes: int, heap_bytes: int) -> int:

@@ -15,6 +15,10 @@ def test_only_the_kernel_may_exceed_the_limit_after_a_save(
     assert save_limits.after_save(256 * MIB, used * MIB, heap * MIB) == limit * MIB
 
 
-def test_only_a_large_kernel_prevents_a_save() -> None:
+def test_a_large_kernel_prevents_a_save() -> None:
     assert save_limits.fits(256 * MIB, 256 * MIB, 100 * MIB)
     assert not save_limits.fits(256 * MIB, 210 * MIB, 200 * MIB)
+
+
+def test_programs_that_have_taken_the_memory_of_the_kernel_prevent_a_save() -> None:
+    assert not save_limits.fits(256 * MIB, 477 * MIB, 77 * MIB)
