@@ -49,6 +49,7 @@ from prism_contract.rpc.status import from_rpc_error
 from prism_contract.threads import run_in_thread
 from prism_daemon_base import tracing
 from prism_daemon_base.cancellation import raise_if_cancelled
+from prism_daemon_base.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 
@@ -66,9 +67,11 @@ _PING_OPTIONS: Final = {"grpc.keepalive_time_ms": 4000, "grpc.http2.ping_timeout
 SESSION_CHANNEL_OPTIONS: Final = tuple((dict(CHANNEL_OPTIONS) | _PING_OPTIONS).items())
 #: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
-#: Minimum time between two heartbeats. Changes of the inventory in this time share one heartbeat,
-#: so the agent stays below the leader's rate limit, which would delay its reports.
-_HEARTBEAT_GAP_S: Final = 0.05
+#: Beyond this rate, changes of the inventory share a heartbeat. So the agent stays below the
+#: leader's rate limit, which would delay its reports.
+_HEARTBEATS_PER_S: Final = 20.0
+#: A snapshot and its removal each wait for a heartbeat. This many in a row need no pause.
+_HEARTBEATS_BURST: Final = 10.0
 #: Minimum time between the beginnings of two sessions. Each registration is a write for the
 #: cluster, and a session can end at once each time, for example if the disk refuses a rescue.
 _SESSION_GAP_S: Final = 0.5
@@ -472,6 +475,7 @@ class Session:
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
         """Send heartbeats until the node's devices or its certificate change."""
         sequence = 0
+        pace = TokenBucket(_HEARTBEATS_PER_S, _HEARTBEATS_BURST)
         while True:
             if self._node.capacity.devices != devices:
                 raise SessionRefusedError("the devices of this node have changed")
@@ -488,8 +492,9 @@ class Session:
             )
             heartbeat.MergeFrom(self._load())
             await write(agent_pb2.SessionRequest(heartbeat=heartbeat))
-            await asyncio.sleep(_HEARTBEAT_GAP_S)
-            await self._images.wait_urgent(self._heartbeat_interval_s - _HEARTBEAT_GAP_S)
+            pace.charge(now_s := time.monotonic(), 1)
+            await asyncio.sleep(pause_s := pace.debt_s(now_s))
+            await self._images.wait_urgent(self._heartbeat_interval_s - pause_s)
 
     async def _send_reports(self, write: "_Write") -> None:
         while True:
