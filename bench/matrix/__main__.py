@@ -2,86 +2,40 @@
 
 import contextlib
 import os
-import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 import typer
 
 from bench.commands.turns import one_node
-from bench.matrix.jobs import JOBS, Job
+from bench.matrix.jobs import JOBS
 from bench.matrix.lab import INTERFACES, PRISMCTL, open_sides, variables_for
+from bench.matrix.rows import (
+    BARE_RATIO_MAX,
+    DOCKER_RATIO_MAX,
+    HEADING,
+    PEERS,
+    Case,
+    Row,
+    fill,
+    make_rows,
+)
 from bench.matrix.sides import CLIENTS, BareCli, Docker, DockerCli, Side, program
+from bench.page import PAGE, current_commit
 from prism_cli.bench.report import describe
 from tests.rigs.image_builder import debian_image
 from tests.rigs.programs import environment
 
 _IMAGE: Final = "localhost/prism-matrix:1"
-_PEERS: Final = ("docker", "docker-cli", "bare", "bare-cli")
-#: The targets: Prism's time divided by that of Docker, or else by that of the bare mechanism.
-_DOCKER_RATIO_MAX: Final = 0.5
-_BARE_RATIO_MAX: Final = 2.5
 #: More turns do not improve a median.
 _TURNS_MAX: Final = 50
 #: The part of the time that a case gets, by the place of its size. Many at once count as usual.
 _WEIGHTS: Final = (1, 2, 8)
 _WORST_COUNT: Final = 10
-_LINE: Final = "{:<11}{:<18}{:<11}{:>6}{:>10}{:>10}{:>8}{:>10}{:>8}{:>8}"
-_HEADING: Final = _LINE.format(
-    "JOB",
-    "INPUT",
-    "INTERFACE",
-    "TURNS",
-    "PRISM ms",
-    "DOCKER ms",
-    "RATIO",
-    "BARE ms",
-    "RATIO",
-    "MISS",
-)
-
-
-class Case(NamedTuple):
-    job: type[Job]
-    size: int
-    #: How often one turn does the job.
-    times: int
-    weight: int
-
-    @property
-    def label(self) -> str:
-        if self.times > 1:
-            return f"{self.times}, {CLIENTS} at once"
-        return f"{self.size:,} {self.job.unit}" if self.job.unit else "one"
-
-
-class Row(NamedTuple):
-    """The medians of one interface and its peers."""
-
-    case: Case
-    interface: str
-    turns: int
-    prism_s: float
-    docker_s: float | None
-    bare_s: float
-
-    @property
-    def miss(self) -> float:
-        """The time divided by its target."""
-        if self.docker_s is None:
-            return self.prism_s / self.bare_s / _BARE_RATIO_MAX
-        return self.prism_s / self.docker_s / _DOCKER_RATIO_MAX
-
-    def __str__(self) -> str:
-        cells = [f"{1e3 * self.prism_s:.1f}"]
-        for peer_s in (self.docker_s, self.bare_s):
-            cells += [f"{1e3 * peer_s:.1f}", f"{self.prism_s / peer_s:.2f}"] if peer_s else ["", ""]
-        names = (self.case.job.name, self.case.label, self.interface)
-        return _LINE.format(*names, self.turns, *cells, f"{self.miss:.2f}")
 
 
 def make_cases(jobs: Sequence[str], inputs: Sequence[str], scale: float) -> Iterator[Case]:
@@ -97,19 +51,6 @@ def make_cases(jobs: Sequence[str], inputs: Sequence[str], scale: float) -> Iter
             yield from (case for name, case in cases.items() if not inputs or name in inputs)
 
 
-def make_rows(case: Case, times_s: Mapping[str, Sequence[float]]) -> Iterator[Row]:
-    """Yield a row for each interface. The peer of a program is a program, if one has the job."""
-    medians_s = {name: statistics.median(each) for name, each in times_s.items()}
-    for name, median_s in medians_s.items():
-        if name not in _PEERS:
-            suffixes = ("-cli", "") if name in ("cli", "ssh") else ("", "-cli")
-            docker_s, bare_s = (
-                medians_s.get(peer + suffixes[0]) or medians_s.get(peer + suffixes[1])
-                for peer in ("docker", "bare")
-            )
-            yield Row(case, name, len(times_s[name]), median_s, docker_s, bare_s)
-
-
 def _measure(
     case: Case, sides: Sequence[Side], turns_min: int, end_s: float, failures: list[str]
 ) -> dict[str, list[float]]:
@@ -123,7 +64,7 @@ def _measure(
                 try:
                     times_s[side.name].append(job.time_s(side, case.times))
                 except Exception as error:
-                    if side.name in _PEERS:
+                    if side.name in PEERS:
                         raise
                     del times_s[side.name]
                     failures.append(f"{job.name}, {case.label}, {side.name}: {error!r:.500}")
@@ -164,10 +105,13 @@ def main(
     scale: Annotated[float, typer.Option(min=0, help="A factor for the larger inputs.")] = 1,
     minutes: Annotated[float, typer.Option(min=0, help="The time for all turns.")] = 5,
     turns: Annotated[int, typer.Option(min=1, help="The least number of turns.")] = 3,
+    record: Annotated[bool, typer.Option(help="Write the results to docs/benchmarks.md.")] = False,
 ) -> None:
     """Time each job through each interface. The exit status is 1 if one fails or is wrong."""
     if os.geteuid():
         sys.exit("matrix: images and snapshots need root; run it with sudo")
+    if record and (jobs or interfaces or inputs or scale != 1 or not docker_host):
+        sys.exit("matrix: --record needs the whole matrix, and --docker-host")
     names = _split(interfaces, ("sdk", *INTERFACES), "--interfaces") or INTERFACES
     chosen_jobs = _split(jobs, [each.name for each in JOBS], "--jobs")
     chosen_inputs = _split(inputs, ("small", "usual", "tenfold", "many"), "--inputs")
@@ -175,7 +119,12 @@ def main(
     rootfs = rootfs or _debian_layer()
     os.environ["PYTHONPATH"] = environment()["PYTHONPATH"]
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # else each prismctl may compile its modules again
-    print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
+    facts = {"commit": current_commit(), **describe()}
+    if docker_host:
+        version = program("docker", "--host", docker_host, "version", "-f", "{{.Server.Version}}")
+        facts["Docker"] = version.decode().strip()
+    origin = "; ".join(f"{key}: {value}" for key, value in facts.items())
+    print(origin, flush=True)
     rows: list[Row] = []
     failures: list[str] = []
     with contextlib.ExitStack() as stack:
@@ -191,7 +140,7 @@ def main(
             sides.append(BareCli(sides[1]))
         if docker_host:
             sides += _docker_sides(docker_host, rootfs, stack)
-        print(_HEADING)
+        print(HEADING)
         end_s = time.monotonic() + 60 * minutes
         for index, case in enumerate(cases):
             now_s = time.monotonic()
@@ -201,14 +150,17 @@ def main(
                 rows.append(row)
                 print(row, flush=True)
     worst = sorted(rows, key=lambda row: row.miss, reverse=True)[:_WORST_COUNT]
-    print("\nThe worst rows", _HEADING, *worst, sep="\n")
+    print("\nThe worst rows", HEADING, *worst, sep="\n")
     print(
         "\nTimes are medians. RATIO is Prism's time divided by the peer's. MISS is above 1 if "
-        f"Prism takes more than\n{_DOCKER_RATIO_MAX} of Docker's time, or else more than "
-        f"{_BARE_RATIO_MAX} times that of the bare mechanism."
+        f"Prism takes more than\n{DOCKER_RATIO_MAX} of Docker's time, or else more than "
+        f"{BARE_RATIO_MAX} times that of the bare mechanism."
     )
     if failures:
         sys.exit("\n".join(("These have failed:", *failures)))
+    if record:
+        note = f"Medians of at least {turns} turns, with {origin}."
+        PAGE.write_text(fill(PAGE.read_text(encoding="utf-8"), rows, note), encoding="utf-8")
 
 
 if __name__ == "__main__":

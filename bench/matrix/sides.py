@@ -506,6 +506,9 @@ class Docker(DockerApi):
         finally:
             self.client.images.remove(image)
 
+    def snapshot(self) -> None:
+        self.client.images.remove(self.container.commit().id)
+
 
 # ── the bare mechanisms ──
 
