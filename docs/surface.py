@@ -47,7 +47,7 @@ _INTERNAL: Final = re.compile(
             r"sdk CopyResult\.add",
             r"sdk PrismError\.metadata$",
             r"sdk Submission\.(history_s|owners|settings|snapshot_id|times)$",
-            r"rest \w+ \S+(:prepareImport|/logins:\w+|/loginProvider) ",
+            r"rest \w+ \S+(:prepareImport|/files:write|/logins:\w+|/loginProvider) ",
             r"prism\S+ reads PRISM_VERSION$",  # --version is not a setting
         )
     )

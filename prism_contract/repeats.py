@@ -26,6 +26,7 @@ RESULT_IN_LOG: Final = "RESULT_IN_LOG"
 #: The first requests of the file calls that write. Each has a request id.
 FileChange = (
     pb.WriteFileRequest
+    | pb.WriteFilesRequest
     | pb.WriteArchiveRequest
     | pb.MakeDirectoryRequest
     | pb.MakeLinkRequest

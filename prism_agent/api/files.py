@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -43,7 +44,10 @@ from prism_daemon_base.reply_cache import Reply, ReplyCache
 _Request = TypeVar("_Request")
 _Response = TypeVar(
     "_Response",
-    bound=sandbox_pb2.FileInfo | sandbox_pb2.RemoveFileResponse | sandbox_pb2.WriteArchiveResponse,
+    bound=sandbox_pb2.FileInfo
+    | sandbox_pb2.RemoveFileResponse
+    | sandbox_pb2.WriteArchiveResponse
+    | sandbox_pb2.WriteFilesResponse,
 )
 #: Gives a received file its path.
 _Finish = Callable[[], Coroutine[Any, Any, sandbox_pb2.FileInfo]]
@@ -51,6 +55,8 @@ _Finish = Callable[[], Coroutine[Any, Any, sandbox_pb2.FileInfo]]
 _MODE_MAX: Final = 0o777
 #: A Timestamp can hold dates up to the year 9999, but the kernel uses 64 bits of nanoseconds.
 _SECONDS_MAX: Final = 2**63 // 10**9 - 1
+#: Finds the components "." and "..", which a name in a batch must not have.
+_INVALID_NAME: Final = re.compile(r"(?:^|/)\.\.?(?:/|\Z)")
 #: Time in which a client may send the rest of its data after a write has failed.
 _DRAIN_S: Final = 3.0
 
@@ -113,7 +119,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         work: Callable[[Files], Awaitable[_Response]],
         key: int = 0,
     ) -> _Response:
-        opening = self._sandboxes.open_files(request.sandbox, context, getattr(request, "user", ""))
+        user = "" if getattr(request, "as_root", False) else getattr(request, "user", "")
+        opening = self._sandboxes.open_files(request.sandbox, context, user)
         if (history := self._sandboxes.histories.find(request.sandbox)) is None:
             async with opening as call:
                 return await work(call)
@@ -194,6 +201,24 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 # An attempt that has lost its client may have made this change itself.
                 return await once(partial(refuse, conflict))
             return await _despite_hang_up(partial(once, finish))
+
+    async def WriteFiles(
+        self, request: sandbox_pb2.WriteFilesRequest, context: Context
+    ) -> sandbox_pb2.WriteFilesResponse:
+        """Write small files in their order, and return how many were written."""
+        split_path(request.path, "path")
+        check_attributes(request.attributes)
+        if not 0 < len(request.files) <= limits.BATCH_ITEMS_MAX:
+            raise InvalidArgumentError(f"files: use 1 to {limits.BATCH_ITEMS_MAX}", field="files")
+        # The history and the audit log name only the directory.
+        if any(_INVALID_NAME.search(each.name) for each in request.files):
+            raise InvalidArgumentError('files: a name has the component "." or ".."', field="files")
+        return await self._change(
+            request,
+            context,
+            ("upload", request.path),
+            lambda it: _despite_hang_up(partial(it.write_many, request)),
+        )
 
     async def ListFiles(
         self, request: sandbox_pb2.ListFilesRequest, context: Context
@@ -305,7 +330,7 @@ async def _receive_file(
     return partial(file.finish, mode, modified_ns, first.attributes)
 
 
-async def _despite_hang_up(finish: _Finish) -> sandbox_pb2.FileInfo:
+async def _despite_hang_up(finish: Callable[[], Coroutine[Any, Any, _Response]]) -> _Response:
     # A virtual machine interrupts a call soon after its end, which could leave a file half
     # overwritten.
     return await join(asyncio.get_running_loop().create_task(finish()))

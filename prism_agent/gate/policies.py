@@ -36,6 +36,7 @@ POLICIES: Final = {
     "Exec": Policy.COMMAND,
     "AttachExec": Policy.COMMAND,
     "WriteFile": Policy.WRITE,
+    "WriteFiles": Policy.WRITE,
     "WriteArchive": Policy.WRITE,
     "MakeDirectory": Policy.WRITE,
     "MakeLink": Policy.WRITE,

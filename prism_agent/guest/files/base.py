@@ -64,6 +64,11 @@ class Files(Protocol):
     async def create(self, path: str) -> NewFile:
         """Begin to write a file."""
 
+    async def write_many(
+        self, request: sandbox_pb2.WriteFilesRequest
+    ) -> sandbox_pb2.WriteFilesResponse:
+        """Write small files, as `SandboxService.WriteFiles` describes."""
+
     async def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and times of a path."""
 

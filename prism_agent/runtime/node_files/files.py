@@ -15,6 +15,7 @@ from prism_agent import limits
 from prism_agent.guest.files.base import Files, NewFile, NewTree
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files import archives
+from prism_agent.runtime.node_files.batch import FileBatch
 from prism_agent.runtime.node_files.call import FileCall
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
@@ -43,6 +44,12 @@ class NodeFiles(FileCall, Files):
     async def create(self, path: str) -> NewFile:
         """Begin to write a file."""
         return _NewFile(self, await self.run(PendingFile, path))
+
+    async def write_many(
+        self, request: sandbox_pb2.WriteFilesRequest
+    ) -> sandbox_pb2.WriteFilesResponse:
+        """Write small files, as `SandboxService.WriteFiles` describes."""
+        return await self.run(lambda tree: FileBatch(tree, self.ids, request).write())
 
     async def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and times of a path."""

@@ -41,7 +41,8 @@ class SandboxIds:
                 return inside + host_id - host
         return _NOBODY
 
-    def _to_host_id(self, inside_id: int) -> int:
+    def to_host_id(self, inside_id: int) -> int:
+        """Return the host's id for an id in the sandbox."""
         for inside, host, count in self._ranges:
             if inside <= inside_id < inside + count:
                 return host + inside_id - inside
@@ -59,9 +60,9 @@ class SandboxIds:
         """
         if keep:
             return Owners(
-                lambda entry: (self._to_host_id(entry.uid), self._to_host_id(entry.gid)),
+                lambda entry: (self.to_host_id(entry.uid), self.to_host_id(entry.gid)),
                 are_kept=True,
-                id_of=self._to_host_id,
+                id_of=self.to_host_id,
             )
-        owner = self._to_host_id(user[0]), self._to_host_id(user[1])
+        owner = self.to_host_id(user[0]), self.to_host_id(user[1])
         return Owners(lambda _: owner)

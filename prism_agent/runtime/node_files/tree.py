@@ -105,15 +105,27 @@ class SandboxFiles:
         try:
             self._cleanup.close()
         finally:
-            if self._temporary is not None:
-                directory, name = self._temporary
-                self._temporary = None
-                with contextlib.suppress(OSError):
-                    system.unlink(name, dir_fd=directory)
-            with contextlib.ExitStack() as stack:  # on NFS, a close can fail
-                for descriptor in self._open:
-                    stack.callback(system.close, descriptor)
-                self._open.clear()
+            self._close_from(0)
+
+    @contextlib.contextmanager
+    def closing_files(self) -> Iterator[None]:
+        """At the end of the block, close what it has opened, and delete its unfinished file."""
+        count = len(self._open)
+        try:
+            yield
+        finally:
+            self._close_from(count)
+
+    def _close_from(self, index: int) -> None:
+        if self._temporary is not None:
+            directory, name = self._temporary
+            self._temporary = None
+            with contextlib.suppress(OSError):
+                system.unlink(name, dir_fd=directory)
+        with contextlib.ExitStack() as stack:  # on NFS, a close can fail
+            for descriptor in self._open[index:]:
+                stack.callback(system.close, descriptor)
+            del self._open[index:]
 
     def info(
         self, path: str, status: os.stat_result, name: str = "", directory: int | None = None
@@ -186,13 +198,18 @@ class SandboxFiles:
         self.rights.refuse_kernel_files(descriptor, path)
         return descriptor
 
-    def _parent(self, path: str, field: str) -> tuple[int, str]:
-        """Open the parent directory of a path for a change. Return it and the file's name."""
+    def _split_file(self, path: str, field: str) -> list[str]:
+        """Like `split`, but the last component must be the name of a file."""
         parts = self.split(path, field)
         if not parts or parts[-1] == "..":
             raise InvalidArgumentError(
                 f"{field}: {shorten(path)} does not end with a file name", field=field
             )
+        return parts
+
+    def _parent(self, path: str, field: str) -> tuple[int, str]:
+        """Open the parent directory of a path for a change. Return it and the file's name."""
+        parts = self._split_file(path, field)
         directory = self._resolve(_join(parts[:-1]), os.O_DIRECTORY)
         self.rights.check_change(directory)
         return directory, parts[-1]
@@ -277,7 +294,9 @@ class SandboxFiles:
             identity = (status.st_dev, status.st_ino)
             return list_page(path, identity, read_names, describe, page_size, page_token)
 
-    def make_directory(self, path: str, parents: bool, mode: int) -> sandbox_pb2.FileInfo:
+    def make_directory(
+        self, path: str, parents: bool, mode: int, owner: tuple[int, int] | None = None
+    ) -> sandbox_pb2.FileInfo:
         """Create a directory.
 
         Args:
@@ -285,13 +304,14 @@ class SandboxFiles:
             parents: Create missing parent directories too, with the default mode. Then it is not an
                 error if the directory exists.
             mode: Its mode; 0 means the default.
+            owner: The owner of all new directories, as in `change_owner`; None: the call's user.
         """
         parts = self.split(path, "path")
         with translate_os_errors(path):
             for length in range(1, len(parts)) if parents else ():
-                self._make_one_directory(_join(parts[:length]), exist_ok=True)
+                self._make_one_directory(_join(parts[:length]), owner, exist_ok=True)
             was_created = (parts or not parents) and self._make_one_directory(
-                _join(parts), exist_ok=parents
+                _join(parts), owner, exist_ok=parents
             )
             path_fd = self._resolve(_join(parts), os.O_DIRECTORY)
             if was_created and mode:
@@ -299,7 +319,7 @@ class SandboxFiles:
                 system.chmod(f"/proc/self/fd/{path_fd}", mode)
             return self.info(_join(parts), system.fstat(path_fd))
 
-    def _make_one_directory(self, path: str, exist_ok: bool) -> bool:
+    def _make_one_directory(self, path: str, owner: tuple[int, int] | None, exist_ok: bool) -> bool:
         """Create one directory. Return False if it exists already, with `exist_ok`."""
         if exist_ok:
             try:
@@ -320,7 +340,16 @@ class SandboxFiles:
                 raise
             was_created = False
         self._close_one(directory)
+        if was_created and owner is not None:
+            self.change_owner(path, owner)
         return was_created
+
+    def change_owner(self, path: str, owner: tuple[int, int]) -> None:
+        """Give a file to a user and a group, by their ids on the host. A link is not followed."""
+        path_fd = self._resolve(self.absolute(path), os.O_NOFOLLOW)
+        self.rights.check_change(path_fd)
+        system.chown(f"/proc/self/fd/{path_fd}", *owner)
+        self._close_one(path_fd)
 
     def make_link(self, path: str, target: str) -> sandbox_pb2.FileInfo:
         """Create a symbolic link, replacing an existing file or link. The target need not exist."""
@@ -412,15 +441,25 @@ class SandboxFiles:
             start = system.lseek(descriptor, min(offset, status.st_size), os.SEEK_SET)
             return descriptor, status.st_size - start
 
-    def parent_of_file(self, path: str) -> tuple[int, str]:
-        """Return the directory and name of a path that is a regular file, a link, or missing."""
-        directory, name = self._parent(path, "path")
+    def parent_of_file(self, path: str, known: int | None = None) -> tuple[int, str]:
+        """Return the directory and name of a path that is a regular file, a link, or missing.
+
+        Args:
+            path: The path.
+            known: The directory, if this method has returned it for another file in it.
+        """
+        if known is None:
+            directory, name = self._parent(path, "path")
+        else:
+            directory = known
+            name = self._split_file(path, "path")[-1]
         with contextlib.suppress(FileNotFoundError):
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
             if not stat.S_ISREG(status.st_mode) and not stat.S_ISLNK(status.st_mode):
                 raise _not_regular(path, status)
-        refuse_mount_point(directory, name)
-        refuse_memory(directory, path)
+            refuse_mount_point(directory, name)
+        if known is None:
+            refuse_memory(directory, path)
         return directory, name
 
     def find_entry(self, directory: int, name: str) -> int | None:

@@ -24,14 +24,17 @@ _COPY_BYTES: Final = 64 * MIB
 
 
 class PendingFile:
-    """A file that is being written. Its data appears at `path` when `finish` is called."""
+    """A file that is being written. Its data appears at `path` when `finish` is called.
 
-    def __init__(self, tree: SandboxFiles, path: str) -> None:
+    `directory` is what `SandboxFiles.parent_of_file` takes as `known`.
+    """
+
+    def __init__(self, tree: SandboxFiles, path: str, directory: int | None = None) -> None:
         self._tree = tree
         self._path = path
         self._size = 0
         with translate_os_errors(path):
-            self._directory, self._name = tree.parent_of_file(path)
+            self._directory, self._name = tree.parent_of_file(path, directory)
             self._descriptor = tree.create_temporary(self._directory)
 
     def write(self, data: bytes | memoryview) -> None:
@@ -45,6 +48,12 @@ class PendingFile:
     def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
     ) -> sandbox_pb2.FileInfo:
+        """Like `complete`, but return the description of the file."""
+        with translate_os_errors(self._path):
+            file = self.complete(mode, modified_ns, attributes)
+            return self._tree.info(self._tree.absolute(self._path), system.fstat(file))
+
+    def complete(self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]) -> int:
         """Give the file its final name, or copy its content into the existing file of that name.
 
         An existing file keeps its owner, permissions and links. It is replaced atomically if it has
@@ -55,28 +64,33 @@ class PendingFile:
             mode: Permissions; 0 means those of the existing file, or 0644.
             modified_ns: Modification time in nanoseconds since 1970; if None, keep the current one.
             attributes: Extended attributes, by their names without "user.".
+
+        Returns:
+            A descriptor of the file.
+
+        Raises:
+            OSError: The kernel has refused a step.
         """
-        with translate_os_errors(self._path):
-            old = self._find_old()
-            file = self._descriptor
-            # First, so that a failure leaves the old content, and no mode forbids it.
+        old = self._find_old()
+        file = self._descriptor
+        # First, so that a failure leaves the old content, and no mode forbids it.
+        set_attributes(file, attributes)
+        if is_copied := old is not None and not self._can_replace(*old):
+            file = self._tree.open_old(self._path)
+            _overwrite(self._descriptor, file, self._size)
+            for name in _attributes_of(file):
+                if name.startswith("user."):
+                    _remove_attribute(file, name)
             set_attributes(file, attributes)
-            if is_copied := old is not None and not self._can_replace(*old):
-                file = self._tree.open_old(self._path)
-                _overwrite(self._descriptor, file, self._size)
-                for name in _attributes_of(file):
-                    if name.startswith("user."):
-                        _remove_attribute(file, name)
-                set_attributes(file, attributes)
-            elif not mode:
-                mode = MODE_NEW if old is None else stat.S_IMODE(old[1].st_mode)
-            if mode or not is_copied:
-                system.fchmod(file, mode)
-            if modified_ns is not None:
-                system.utime(file, ns=(modified_ns, modified_ns))
-            if not is_copied:
-                self._tree.publish(file, self._directory, self._name)
-            return self._tree.info(self._tree.absolute(self._path), system.fstat(file))
+        elif not mode:
+            mode = MODE_NEW if old is None else stat.S_IMODE(old[1].st_mode)
+        if mode or not is_copied:
+            system.fchmod(file, mode)
+        if modified_ns is not None:
+            system.utime(file, ns=(modified_ns, modified_ns))
+        if not is_copied:
+            self._tree.publish(file, self._directory, self._name)
+        return file
 
     def _find_old(self) -> tuple[int, os.stat_result] | None:
         """Return a descriptor and the status of the existing file; None if there is none."""

@@ -299,6 +299,16 @@ async def write_with_parents(
             await write(sandbox, path, data, mode=mode, if_sha256=if_sha256, if_missing=if_missing)
 
 
+async def write_some(sandbox: SandboxRef, request: pb.WriteFilesRequest) -> pb.WriteFilesResponse:
+    """Write small files in one call, which may end before the last one."""
+    request.sandbox = sandbox.id
+    response = await sandbox.use(lambda stubs: stubs.sandboxes.WriteFiles, request)
+    counts = response.written, 0 if request.as_root else response.left_to_root
+    if min(counts) < 0 or not any(counts):  # the caller would repeat the call forever
+        raise PrismError("the node of the sandbox has written no file, and has given no reason")
+    return response
+
+
 async def extract(
     sandbox: SandboxRef, archive: bytes, directory: str = "/", *, owner: str = ""
 ) -> pb.WriteArchiveResponse:

@@ -52,6 +52,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         # Files can contain secrets, so reading them needs the same role as running a program.
         "ReadFile": _USER,
         "WriteFile": _USER,
+        "WriteFiles": _USER,
         "ListFiles": _USER,
         "WatchFiles": _USER,
         "StatFile": _USER,

@@ -179,6 +179,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     ReverseForward = _agent_method("ReverseForward", ON_NODE)
     ReadFile = _agent_method("ReadFile", HAS_FILES)
     WriteFile = _agent_method("WriteFile", HAS_PROCESSES)
+    WriteFiles = _agent_method("WriteFiles", HAS_PROCESSES)
     ReadArchive = _agent_method("ReadArchive", HAS_FILES)
     WriteArchive = _agent_method("WriteArchive", HAS_PROCESSES)
     ListFiles = _agent_method("ListFiles", HAS_FILES)

@@ -2,8 +2,7 @@
 
 import json
 import posixpath
-import stat
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -12,13 +11,12 @@ from python_multipart.multipart import parse_options_header
 from prism_client.aio.operations import commands, files
 from prism_client.aio.results import ExecTimeoutError
 from prism_contract.errors import InvalidArgumentError, WrongStateError
-from prism_contract.limits import KIB, MIB
+from prism_contract.limits import BATCH_ITEMS_MAX, KIB, MIB
 from prism_contract.names import shorten
 from prism_daemon_base import loop_turns
 from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
-from prism_gateway.e2b.envd.new_files import NewFiles
 from prism_gateway.e2b.envd.owners import chown_to_user, prepare_write
 from prism_gateway.e2b.file_streams import send_file
 from prism_gateway.hosts import Headers
@@ -42,10 +40,8 @@ _RESPONSE_BYTES_MAX: Final = 16 * MIB
 _DESCRIPTION_BYTES: Final = 50
 #: A larger file is not buffered, and gets a call of its own.
 _SMALL_BYTES_MAX: Final = 256 * KIB
-#: A batch is written when it has this size. That limits the memory of a request.
-_BATCH_BYTES: Final = 2 * MIB
-#: What a file adds to a batch, beside its path and content: about the size of its headers.
-_ENTRY_BYTES: Final = 1 * KIB
+#: A batch is written when it has this size. With its last file, it fits into a request of 1 MiB.
+_BATCH_BYTES: Final = 512 * KIB
 
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
@@ -119,8 +115,7 @@ async def _write_all(
 ) -> list[str]:
     """Write files, and return their paths. Small files are collected in batches."""
     written: list[str] = []
-    new_files = NewFiles(call, _attributes(metadata))
-    batch: dict[str, bytes] = {}
+    batch: list[tuple[str, bytes]] = []
     batch_bytes = 0
     response_bytes = 0
     metadata_bytes = len(json.dumps(metadata))
@@ -141,16 +136,15 @@ async def _write_all(
         head, is_whole = await _read_small(content) if written else (b"", False)
         written.append(path)
         if is_whole:
-            batch.pop(path, None)  # a link can give a file a second name, so the order counts
-            batch[path] = head
-            batch_bytes += len(head) + len(path) + metadata_bytes + _ENTRY_BYTES
-        if batch_bytes >= _BATCH_BYTES or not is_whole:
-            await _write_batch(call, metadata, new_files, batch)
-            batch = {}
+            batch.append((path, head))
+            batch_bytes += len(head) + len(path.encode())
+        if batch_bytes >= _BATCH_BYTES or len(batch) == BATCH_ITEMS_MAX or not is_whole:
+            await _write_batch(call, metadata, batch)
+            batch = []
             batch_bytes = 0
         if not is_whole:
             await _write(call, path, metadata, _chain(head, content))
-    await _write_batch(call, metadata, new_files, batch)
+    await _write_batch(call, metadata, batch)
     return written
 
 
@@ -164,19 +158,32 @@ async def _read_small(chunks: AsyncIterator[bytes]) -> tuple[bytes, bool]:
     return bytes(head), True
 
 
-async def _chain(head: bytes, rest: AsyncIterator[bytes] | None = None) -> AsyncIterator[bytes]:
+async def _chain(head: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     yield head
-    if rest is not None:
-        async for chunk in rest:
-            yield chunk
+    async for chunk in rest:
+        yield chunk
 
 
 async def _write_batch(
-    call: SandboxCall, metadata: Mapping[str, str], new_files: NewFiles, batch: Mapping[str, bytes]
+    call: SandboxCall, metadata: Mapping[str, str], batch: Sequence[tuple[str, bytes]]
 ) -> None:
-    # One after the other, because two paths can be names of the same file.
-    for path, old in (await new_files.create(batch)).items():
-        await _write(call, path, metadata, _chain(batch[path]), old)
+    """Write small files with the result of `_write` for each, but in an eighth of the time."""
+    if not batch:
+        return
+    top = posixpath.commonpath({posixpath.dirname(path) for path, _ in batch})
+    left = [pb.SmallFile(name=path[len(top) :].lstrip("/"), data=data) for path, data in batch]
+    for_root = 0
+    while left:
+        request = pb.WriteFilesRequest(
+            path=top,
+            files=left[:for_root] or left,
+            user=call.user,
+            as_root=for_root > 0,
+            attributes=_attributes(metadata),
+        )
+        response = await files.write_some(call.sandbox, request)
+        del left[: response.written]
+        for_root = max(for_root - response.written, 0) if for_root else response.left_to_root
 
 
 async def _resolve(call: SandboxCall, path: str, home: str = "") -> str:
@@ -186,22 +193,15 @@ async def _resolve(call: SandboxCall, path: str, home: str = "") -> str:
 
 
 async def _write(
-    call: SandboxCall,
-    path: str,
-    metadata: Mapping[str, str],
-    chunks: AsyncIterator[bytes],
-    old: pb.FileInfo | None = None,
+    call: SandboxCall, path: str, metadata: Mapping[str, str], chunks: AsyncIterator[bytes]
 ) -> None:
-    """Write a file with its missing parent directories. `old` is the file, if it is known."""
-    owner = call.user or "root"
-    is_own = old is not None and old.owner == owner and bool(old.mode & stat.S_IWUSR)
-    # Root can always write, and an existing file keeps its owner. A new one gets it afterwards.
-    as_root = is_own or not await prepare_write(call, path)
+    """Write a file with its missing parent directories."""
+    as_root = not await prepare_write(call, path)
     first = pb.WriteFileRequest(
         path=path, user="" if as_root else call.user, attributes=_attributes(metadata)
     )
     info = await files.write_stream(call.sandbox, first, chunks)
-    if as_root and info.owner != owner:
+    if as_root and info.owner != (call.user or "root"):
         await chown_to_user(call, info.path)
 
 

@@ -5,13 +5,13 @@ clients write to paths such as `/app/main.py`.
 """
 
 import posixpath
-import stat
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.operations import commands, files
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import PrismError
+from prism_contract.file_owners import is_sticky, may_write
 from prism_contract.numerals import is_integer
 from prism_gateway.e2b.envd.call import SandboxCall
 
@@ -40,7 +40,8 @@ async def prepare_write(call: SandboxCall, path: str) -> bool:
     """Create the parent directories of a file. Return whether the user can certainly write it."""
     parent = posixpath.dirname(path)
     if directory := await _make_as_user(call, parent):
-        return await may_write(call, path, directory)
+        old = await files.find(call.sandbox, path) if is_sticky(directory) else None
+        return may_write(call.user, directory, old)
     # The user may be unable to reach even a directory of its own, such as one in /root.
     await _make_as_root(call, parent)
     return False
@@ -69,33 +70,6 @@ async def _make_as_root(call: SandboxCall, path: str) -> pb.FileInfo:
     # If this fails, the next call says why.
     await _run_as_root(call, "/bin/sh", "-c", _MAKE_DIRECTORY_SCRIPT, _owner(call.user), path)
     return await files.make_directory(call.sandbox, path)
-
-
-async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> bool:
-    """Return whether the user is certainly allowed to create or replace a file.
-
-    Args:
-        call: The E2B request, with its sandbox and user.
-        path: The file.
-        directory: The directory that contains it.
-    """
-    if call.user in ("", "root"):
-        return True
-    # The parent is a symbolic link to a directory.
-    if directory.type != pb.FILE_TYPE_DIRECTORY:
-        return False
-    if directory.owner == call.user:
-        return bool(directory.mode & stat.S_IWUSR)
-    if not directory.mode & stat.S_IWOTH:
-        return False
-    if not directory.mode & stat.S_ISVTX:
-        return True
-    # In directories such as /tmp, users replace only their own files.
-    try:
-        found = await files.stat(call.sandbox, path)
-    except NotFoundError:
-        return True
-    return found.owner == call.user
 
 
 async def chown_to_user(call: SandboxCall, path: str) -> None:

@@ -325,8 +325,9 @@ def filler_in(directory: str) -> list[tuple[str, bytes]]:
         [("shared/a", b"1"), ("shared/below/b", b"2")],
         [("x/" * 300 + "a", b"1")],
         [("a", b"1"), ("a/b", b"2")],
+        [(f"{number}", b"%d" % number * (MIB // 4 - 1)) for number in range(9)],
     ],
-    ids=["link", "repeat", "large", "dangling", "hard link", "setgid", "long", "conflict"],
+    ids=["link", "repeat", "large", "dangling", "hard link", "setgid", "long", "conflict", "full"],
 )
 def test_one_request_leaves_the_same_files_as_one_for_each_file(
     sandbox: E2BSandbox, files: list[tuple[str, bytes]], tmp_path: Path
@@ -344,6 +345,101 @@ def test_one_request_leaves_the_same_files_as_one_for_each_file(
     assert write_files(sandbox, named(batch)).status == statuses[-1]
     describe = "{ find . -printf '%p %y %m %u:%g\\n'; find . -type f -exec md5sum {} +; } | sort"
     assert sandbox.run(f"cd {batch}; {describe}") == sandbox.run(f"cd {single}; {describe}")
+
+
+#: As root, makes old files of each kind in directories of each kind, below the working directory.
+_OLD_FILES = """
+import os, pwd, struct
+user = pwd.getpwnam("user")[2:4]
+entries = [(1, 7, -1), (2, 7, user[0]), (4, 5, -1), (16, 7, -1), (32, 5, -1)]
+acl = struct.pack("<I" + "HHi" * 5, 2, *(part for entry in entries for part in entry))
+
+def make(path, owner, mode):
+    if path.endswith("/"):
+        os.mkdir(path)
+    else:
+        open(path, "w").write("old content")
+        os.setxattr(path, "user.old", b"1")
+    os.chown(path, *owner)
+    os.chmod(path, mode)
+
+for place, owner, mode in [
+    ("own", user, 0o755), ("roots", (0, 0), 0o755), ("sticky", (0, 0), 0o1777),
+    ("open", (0, 0), 0o777), ("setgid", (user[0], 7), 0o2755), ("group", (0, user[1]), 0o2775),
+    ("fixed", user, 0o555), ("acl", (0, 0), 0o755), ("closed", (0, 0), 0o700),
+    ("closed/own", user, 0o755),
+]:
+    make(f"{place}/", owner, mode)
+    for name, owner, mode in [
+        ("plain", user, 0o750), ("read-only", user, 0o444), ("first", user, 0o640),
+        ("target", user, 0o600), ("acl", user, 0o644), ("writable", (7, 7), 0o666),
+        ("others", (7, 7), 0o644), ("locked", user, 0o444), ("setuid", user, 0o4755),
+    ]:
+        make(f"{place}/{name}", owner, mode)
+    os.link(f"{place}/first", f"{place}/second")
+    os.link(f"{place}/locked", f"{place}/twin")
+    os.symlink("target", f"{place}/link")
+    os.symlink("others", f"{place}/foreign")
+    os.symlink("missing/a", f"{place}/broken")
+    os.setxattr(f"{place}/acl", "system.posix_acl_access", acl)
+for kind in ("access", "default"):
+    os.setxattr("acl", f"system.posix_acl_{kind}", acl)
+os.symlink("own", "linked")
+"""
+_DESCRIBE_FILES = """
+import os, pathlib
+for path in sorted(pathlib.Path().rglob("*")):
+    it = path.lstat()
+    print(path, oct(it.st_mode), it.st_uid, it.st_gid, it.st_nlink, end=" ")
+    if not path.is_symlink():
+        print({name: os.getxattr(path, name) for name in sorted(os.listxattr(path))}, end=" ")
+    print(path.is_file() and path.read_bytes())
+"""
+
+
+@pytest.mark.parametrize(
+    ("user", "places"),
+    [
+        ("user", "own roots linked"),
+        ("user", "sticky open setgid"),
+        ("user", "group fixed acl closed/own"),
+        ("root", "own setgid"),
+        ("1000", "own open"),
+    ],
+)
+def test_old_files_end_as_after_one_request_for_each(
+    gateway_project: Project, sandbox: E2BSandbox, user: str, places: str, tmp_path: Path
+) -> None:
+    def run_as_root(top: str, program: str) -> list[str]:
+        with Prism(gateway_project.api) as prism:
+            argv = ["sh", "-c", 'mkdir -p "$0" && cd "$0" && python3 -c "$1"', top, program]
+            return prism.connect(sandbox.id).exec(argv, user="root", check=True).stdout.splitlines()
+
+    def write(top: str, names: list[str]) -> tuple[int, str]:
+        credentials = base64.b64encode(f"{user}:".encode()).decode()
+        headers = {"Authorization": f"Basic {credentials}", "X-Metadata-Kind": "new"}
+        files = [(f"{top}/{name}", name.encode()) for name in names]
+        answer = write_files(sandbox, files, **headers)
+        return answer.status, "" if answer.status == 200 else answer.json["message"].replace(
+            top, ""
+        )
+
+    single = f"/{tmp_path.name[-8:]}/single"  # messages shorten long paths
+    batch = f"/{tmp_path.name[-8:]}/batch"
+    run_as_root(single, _OLD_FILES)
+    run_as_root(batch, _OLD_FILES)
+    kinds = "new plain read-only first second link acl setuid writable others deep/er/new locked"
+    kinds += " foreign broken"
+    names = ["start"]  # the first file of a request is never in a batch
+    assert write(single, names)[0] == 200
+    for name in (f"{place}/{kind}" for place in places.split() for kind in kinds.split()):
+        names.append(name)
+        if (result := write(single, [name]))[0] != 200:
+            assert name in result[1]
+            assert write(batch, [*names, "own/never"]) == result
+            del names[1:]
+    assert write(batch, names)[0] == 200
+    assert run_as_root(batch, _DESCRIBE_FILES) == run_as_root(single, _DESCRIBE_FILES)
 
 
 def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSandbox) -> None:

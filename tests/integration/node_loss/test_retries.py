@@ -13,7 +13,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncExec, AsyncSandbox, SandboxRestoredError
-from prism_client.aio.operations import commands
+from prism_client.aio.operations import commands, files
 from prism_client.aio.operations.reference import SandboxRef
 from prism_client.aio.recoveries import send_known_recoveries
 from prism_client.aio.sandbox import reference_of
@@ -179,6 +179,17 @@ async def _nor_does_a_call_whose_key_was_evicted(lab: Lab, fault: Fault) -> None
     await asyncio.gather(*others)
 
 
+async def _a_batch_of_files_gets_its_stored_result(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    request = pb.WriteFilesRequest(path="/tmp/new", files=[pb.SmallFile(name="a", data=b"1")])
+    call = await held(lab, sandbox, "released", files.write_some(reference_of(sandbox), request))
+    await fault()
+    assert (await call).written == 1
+    assert await sandbox.files.read_bytes("/tmp/new/a") == b"1"
+    assert [it.argv for it in await sandbox.history()].count(["upload", "/tmp/new"]) == 1
+    await fault()
+
+
 async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int) -> None:
     cases = (
         _a_read_gets_its_lost_report_again,
@@ -191,6 +202,7 @@ async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int)
         _a_cancelled_upload_does_not_run_again,
         _nor_does_an_upload_whose_agent_restarts,
         _nor_does_a_call_whose_key_was_evicted,
+        _a_batch_of_files_gets_its_stored_result,
     )
     barrier = asyncio.Barrier(len(cases))
     faults = iter(("kill", "restart"))

@@ -97,6 +97,7 @@ async def test_an_invalid_upload_gets_its_error_while_the_client_still_sends() -
         ("RemoveFile", {"path": "/a"}),
         ("MakeDirectory", {"path": "/a"}),
         ("MakeLink", {"path": "/a", "target": "b"}),
+        ("WriteFiles", {"path": "/a", "files": [{"name": "b"}]}),
         ("KillExec", {"exec_id": "ex-1", "signal": 2}),
     ],
 )

@@ -255,6 +255,11 @@ class DirectServiceStub(object):
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.SerializeToString,
                 response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.FromString,
                 _registered_method=True)
+        self.WriteFiles = channel.unary_unary(
+                '/prism.direct.v1.DirectService/WriteFiles',
+                request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.SerializeToString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.FromString,
+                _registered_method=True)
         self.ListFiles = channel.unary_unary(
                 '/prism.direct.v1.DirectService/ListFiles',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ListFilesRequest.SerializeToString,
@@ -413,6 +418,13 @@ class DirectServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WriteFiles(self, request, context):
+        """Same as SandboxService.WriteFiles.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListFiles(self, request, context):
         """Same as SandboxService.ListFiles.
         """
@@ -557,6 +569,11 @@ def add_DirectServiceServicer_to_server(servicer, server):
                     servicer.WriteFile,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.FromString,
                     response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.SerializeToString,
+            ),
+            'WriteFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteFiles,
+                    request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.FromString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.SerializeToString,
             ),
             'ListFiles': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFiles,
@@ -971,6 +988,33 @@ class DirectService(object):
             '/prism.direct.v1.DirectService/WriteFile',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.SerializeToString,
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.direct.v1.DirectService/WriteFiles',
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.SerializeToString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

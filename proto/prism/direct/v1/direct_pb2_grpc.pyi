@@ -139,6 +139,8 @@ class DirectServiceStub:
     """Same as SandboxService.ReadFile."""
     WriteFile: _grpc.StreamUnaryMultiCallable[_sandbox_pb2.WriteFileRequest, _sandbox_pb2.FileInfo]
     """Same as SandboxService.WriteFile."""
+    WriteFiles: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.WriteFilesRequest, _sandbox_pb2.WriteFilesResponse]
+    """Same as SandboxService.WriteFiles."""
     ListFiles: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]
     """Same as SandboxService.ListFiles."""
     WatchFiles: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.WatchFilesRequest, _sandbox_pb2.WatchFilesResponse]
@@ -201,6 +203,8 @@ class DirectServiceAsyncStub(DirectServiceStub):
     """Same as SandboxService.ReadFile."""
     WriteFile: _aio.StreamUnaryMultiCallable[_sandbox_pb2.WriteFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Same as SandboxService.WriteFile."""
+    WriteFiles: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.WriteFilesRequest, _sandbox_pb2.WriteFilesResponse]  # type: ignore[assignment]
+    """Same as SandboxService.WriteFiles."""
     ListFiles: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]  # type: ignore[assignment]
     """Same as SandboxService.ListFiles."""
     WatchFiles: _aio.UnaryStreamMultiCallable[_sandbox_pb2.WatchFilesRequest, _sandbox_pb2.WatchFilesResponse]  # type: ignore[assignment]
@@ -338,6 +342,14 @@ class DirectServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.FileInfo, _abc.Awaitable[_sandbox_pb2.FileInfo]]:
         """Same as SandboxService.WriteFile."""
+
+    @_abc_1.abstractmethod
+    def WriteFiles(
+        self,
+        request: _sandbox_pb2.WriteFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_sandbox_pb2.WriteFilesResponse, _abc.Awaitable[_sandbox_pb2.WriteFilesResponse]]:
+        """Same as SandboxService.WriteFiles."""
 
     @_abc_1.abstractmethod
     def ListFiles(

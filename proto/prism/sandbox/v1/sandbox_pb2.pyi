@@ -4547,6 +4547,136 @@ class WriteFileRequest(_message.Message):
 Global___WriteFileRequest: _TypeAlias = WriteFileRequest  # noqa: Y015
 
 @_typing.final
+class WriteFilesRequest(_message.Message):
+    """Request for WriteFiles."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AttributesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SANDBOX_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    AS_ROOT_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    sandbox: _builtins.str
+    """Id or exact name of the sandbox."""
+    path: _builtins.str
+    """Path of a directory above all files; see ReadFileRequest."""
+    user: _builtins.str
+    """User who owns new files and directories, as in ExecStart. Default: root. The user's permissions
+    apply, and the call stops before a file whose directory is neither the user's nor open to all.
+    """
+    as_root: _builtins.bool
+    """If true, root writes the files in any directory, and then makes `user` their owner."""
+    request_id: _builtins.str
+    """Idempotency key, as in WriteFileRequest."""
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___SmallFile]:
+        """Up to 1,000 files. The whole request can have 1 MiB."""
+
+    @_builtins.property
+    def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Extended attributes for each file, as in WriteFileRequest."""
+
+    def __init__(
+        self,
+        *,
+        sandbox: _builtins.str = ...,
+        path: _builtins.str = ...,
+        files: _abc.Iterable[Global___SmallFile] | None = ...,
+        user: _builtins.str = ...,
+        as_root: _builtins.bool = ...,
+        attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_root", b"as_root", "attributes", b"attributes", "files", b"files", "path", b"path", "request_id", b"request_id", "sandbox", b"sandbox", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteFilesRequest: _TypeAlias = WriteFilesRequest  # noqa: Y015
+
+@_typing.final
+class SmallFile(_message.Message):
+    """A file with all of its content."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its path below the directory of the request, without the components "." and ".."."""
+    data: _builtins.bytes
+    """Its content."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SmallFile: _TypeAlias = SmallFile  # noqa: Y015
+
+@_typing.final
+class WriteFilesResponse(_message.Message):
+    """Response for WriteFiles."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WRITTEN_FIELD_NUMBER: _builtins.int
+    LEFT_TO_ROOT_FIELD_NUMBER: _builtins.int
+    DURABLE_STEP_FIELD_NUMBER: _builtins.int
+    written: _builtins.int
+    """Number of files that were written, from the first one on."""
+    left_to_root: _builtins.int
+    """Number of files directly after these that need `as_root`."""
+    durable_step: _builtins.int
+    """Internal. As in ExecExit."""
+    def __init__(
+        self,
+        *,
+        written: _builtins.int = ...,
+        left_to_root: _builtins.int = ...,
+        durable_step: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step", "durable_step", b"durable_step", "left_to_root", b"left_to_root", "written", b"written"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__durable_step: _TypeAlias = _typing.Literal["durable_step"]  # noqa: Y015
+    _WhichOneofArgType__durable_step: _TypeAlias = _typing.Literal["_durable_step", b"_durable_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__durable_step) -> _WhichOneofReturnType__durable_step | None: ...
+
+Global___WriteFilesResponse: _TypeAlias = WriteFilesResponse  # noqa: Y015
+
+@_typing.final
 class ListFilesRequest(_message.Message):
     """Request for ListFiles."""
 

@@ -152,6 +152,11 @@ class SandboxServiceStub(object):
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.SerializeToString,
                 response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.FromString,
                 _registered_method=True)
+        self.WriteFiles = channel.unary_unary(
+                '/prism.sandbox.v1.SandboxService/WriteFiles',
+                request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.SerializeToString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.FromString,
+                _registered_method=True)
         self.ListFiles = channel.unary_unary(
                 '/prism.sandbox.v1.SandboxService/ListFiles',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ListFilesRequest.SerializeToString,
@@ -431,6 +436,15 @@ class SandboxServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WriteFiles(self, request, context):
+        """Internal, for the gateway. Writes small files in their order, each as WriteFile does, and creates
+        their directories. It may write only the first ones: it stops after about a second, and before a
+        file that it cannot write. The call fails only if that is the first file.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListFiles(self, request, context):
         """Lists the entries of a directory, which can have up to 1,000,000.
         """
@@ -640,6 +654,11 @@ def add_SandboxServiceServicer_to_server(servicer, server):
                     servicer.WriteFile,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.FromString,
                     response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.SerializeToString,
+            ),
+            'WriteFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteFiles,
+                    request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.FromString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.SerializeToString,
             ),
             'ListFiles': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFiles,
@@ -1417,6 +1436,33 @@ class SandboxService(object):
             '/prism.sandbox.v1.SandboxService/WriteFile',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFileRequest.SerializeToString,
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.FileInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.sandbox.v1.SandboxService/WriteFiles',
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesRequest.SerializeToString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.WriteFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

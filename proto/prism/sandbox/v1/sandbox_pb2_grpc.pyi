@@ -149,6 +149,11 @@ class SandboxServiceStub:
     """Writes a file. An existing file keeps its owner, permissions and links. The new content appears
     only when the client has ended the stream normally; an interrupted stream changes nothing.
     """
+    WriteFiles: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.WriteFilesRequest, _sandbox_pb2.WriteFilesResponse]
+    """Internal, for the gateway. Writes small files in their order, each as WriteFile does, and creates
+    their directories. It may write only the first ones: it stops after about a second, and before a
+    file that it cannot write. The call fails only if that is the first file.
+    """
     ListFiles: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]
     """Lists the entries of a directory, which can have up to 1,000,000."""
     WatchFiles: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.WatchFilesRequest, _sandbox_pb2.WatchFilesResponse]
@@ -293,6 +298,11 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     WriteFile: _aio.StreamUnaryMultiCallable[_sandbox_pb2.WriteFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
     """Writes a file. An existing file keeps its owner, permissions and links. The new content appears
     only when the client has ended the stream normally; an interrupted stream changes nothing.
+    """
+    WriteFiles: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.WriteFilesRequest, _sandbox_pb2.WriteFilesResponse]  # type: ignore[assignment]
+    """Internal, for the gateway. Writes small files in their order, each as WriteFile does, and creates
+    their directories. It may write only the first ones: it stops after about a second, and before a
+    file that it cannot write. The call fails only if that is the first file.
     """
     ListFiles: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ListFilesRequest, _sandbox_pb2.ListFilesResponse]  # type: ignore[assignment]
     """Lists the entries of a directory, which can have up to 1,000,000."""
@@ -597,6 +607,17 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_sandbox_pb2.FileInfo, _abc.Awaitable[_sandbox_pb2.FileInfo]]:
         """Writes a file. An existing file keeps its owner, permissions and links. The new content appears
         only when the client has ended the stream normally; an interrupted stream changes nothing.
+        """
+
+    @_abc_1.abstractmethod
+    def WriteFiles(
+        self,
+        request: _sandbox_pb2.WriteFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_sandbox_pb2.WriteFilesResponse, _abc.Awaitable[_sandbox_pb2.WriteFilesResponse]]:
+        """Internal, for the gateway. Writes small files in their order, each as WriteFile does, and creates
+        their directories. It may write only the first ones: it stops after about a second, and before a
+        file that it cannot write. The call fails only if that is the first file.
         """
 
     @_abc_1.abstractmethod

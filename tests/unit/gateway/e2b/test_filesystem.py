@@ -59,7 +59,7 @@ async def test_a_link_to_a_directory_counts_as_an_existing_directory() -> None:
 
 
 async def test_only_root_can_write_to_a_read_only_directory() -> None:
-    assert not await owners.may_write(call_with(), "/a/b", DIRECTORY)
+    assert not await owners.prepare_write(call_with(DIRECTORY), "/a/b")
 
 
 async def test_root_writes_to_a_directory_that_its_owner_cannot_reach(
@@ -82,24 +82,49 @@ def upload_of(count: int) -> tuple[Headers, AsyncMock]:
     return headers, AsyncMock(return_value={"type": "http.request", "body": body})
 
 
-async def test_new_files_share_a_call_and_their_number_has_a_limit(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.fixture
+def single_write(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     async def read_all(_: object, __: object, chunks: AsyncIterator[bytes]) -> pb.FileInfo:
         return pb.FileInfo(size_bytes=sum([len(chunk) async for chunk in chunks]))
 
     write = AsyncMock(side_effect=read_all)
-    extract = AsyncMock(return_value=pb.WriteArchiveResponse())
-    monkeypatch.setattr(files, "stat", AsyncMock(return_value=DIRECTORY))
-    monkeypatch.setattr(files, "list_directory", AsyncMock(return_value=[]))
+    monkeypatch.setattr(file_contents, "prepare_write", AsyncMock(return_value=True))
     monkeypatch.setattr(files, "write_stream", write)
-    monkeypatch.setattr(files, "extract", extract)
-    call = call_with(user="root")
-    assert len(await file_contents.upload(call, "", *upload_of(1001))) == 1001
-    assert write.call_count == extract.call_count == 1
+    return write
+
+
+async def test_small_files_share_a_call_and_their_number_has_a_limit(
+    single_write: AsyncMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = call_with(pb.WriteFilesResponse(written=100))
+    assert len(await file_contents.upload(call, "", *upload_of(101))) == 101
+    assert single_write.call_count == 1
     monkeypatch.setattr(file_contents, "_RESPONSE_BYTES_MAX", 1000)
     with pytest.raises(InvalidArgumentError, match="more than 1000 bytes"):
-        await file_contents.upload(call, "", *upload_of(1001))
+        await file_contents.upload(call, "", *upload_of(101))
+
+
+@pytest.mark.usefixtures("single_write")
+async def test_a_batch_goes_on_where_the_node_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = [(1, 0), (1, 3), (2, 0), (1, 0), (1, 0)]
+    responses = [pb.WriteFilesResponse(written=a, left_to_root=b) for a, b in counts]
+    write = AsyncMock(side_effect=responses)
+    monkeypatch.setattr(files, "write_some", write)
+    await file_contents.upload(call_with(), "", *upload_of(7))
+    requests = [each.args[1] for each in write.call_args_list]
+    assert [("".join(it.name for it in each.files), each.as_root) for each in requests] == [
+        ("123456", False),
+        ("23456", False),
+        ("345", True),
+        ("5", True),
+        ("6", False),
+    ]
+
+
+@pytest.mark.usefixtures("single_write")
+async def test_a_node_that_writes_nothing_is_not_asked_forever() -> None:
+    with pytest.raises(PrismError, match="has written no file"):
+        await file_contents.upload(call_with(pb.WriteFilesResponse()), "", *upload_of(2))
 
 
 async def test_a_listing_survives_the_removal_of_a_subdirectory() -> None:

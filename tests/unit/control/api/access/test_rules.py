@@ -22,8 +22,8 @@ _ADDED = {
     Role.USER: """
         CreatePortTicket CreateSandbox BatchCreateSandboxes UpdateSandbox StopSandbox StartSandbox
         PauseSandbox ResumeSandbox DeleteSandbox BatchDeleteSandboxes Exec AttachExec KillExec
-        ReverseForward
-        ForwardPort ReadFile WriteFile ListFiles WatchFiles StatFile MakeDirectory MoveFile
+        ReverseForward ForwardPort
+        ReadFile WriteFile WriteFiles ListFiles WatchFiles StatFile MakeDirectory MoveFile
         RemoveFile MakeLink ReadArchive WriteArchive CreateSnapshot DeleteSnapshot CreateVolume
         DeleteRecording DeleteHistory AnnotateHistory
         DeleteVolume ListSecrets PullImage ImportImage ExportImage CommitSandbox ListLogins
