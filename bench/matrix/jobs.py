@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from bench.matrix.sides import CLIENTS, Bare, Place, Sdk, Side
+from bench.matrix.sides import CLIENTS, Bare, Place, Sdk, Side, program
 from tests.rigs.ports import free_port
 
 _MIB: Final = 1 << 20
@@ -280,6 +280,32 @@ class WriteMany(CopyIn):
         side.write_many(path, self.files)
 
 
+class WriteOver(WriteMany):
+    """The files exist already, as when an agent syncs its project a second time."""
+
+    name = "write-over"
+
+    def prepare(self, stack: contextlib.ExitStack) -> None:
+        super().prepare(stack)
+        for side in self.sides:
+            side.write_many(f"{side.place.root}/old-{side.name}", self.files)
+            self._spoil(side)
+
+    def _spoil(self, side: Side) -> None:
+        side.place.shell(f"for it in old-{side.name}/*/*; do echo >>$it; done")
+
+    def do(self, side: Any, path: str) -> None:
+        old = f"{side.place.root}/old-{side.name}"
+        if isinstance(side, Bare):  # its method needs a new directory
+            program("sh", "-ec", 'tar -cC "$0" . | tar -xC "$1"', self.tree, old)
+        else:
+            side.write_many(old, self.files)
+
+    def check(self, side: Side, path: str, result: Any) -> None:
+        assert _tree_digest(side.place, f"old-{side.name}") == self.digest
+        self._spoil(side)
+
+
 class List(Job):
     name = "list"
     method = "count"
@@ -359,5 +385,5 @@ class Snapshot(Job):
 
 JOBS: Final = (
     Life, Exec, Session, Lines, Write, Stdin, Read, Forward,
-    CopyIn, CopyOut, WriteMany, List, Patch, Fork, Snapshot,
+    CopyIn, CopyOut, WriteMany, WriteOver, List, Patch, Fork, Snapshot,
 )  # fmt: skip
