@@ -107,6 +107,7 @@ def list_page(
             names.add(name)
         heapq.heapify(names.heap)
     response = sandbox_pb2.ListFilesResponse()
+    add_entry = response.files.add
     size = count = 0
     while names.heap and count < count_max:
         if (info := describe(names.heap[0])) is not None:
@@ -114,7 +115,7 @@ def list_page(
             # A page takes its first entry in any case, so that each call makes progress.
             if size > limits.LIST_BYTES_MAX and count:
                 break
-            response.files.append(info)
+            add_entry().CopyFrom(info)  # `append` would serialize and parse it
         last = heapq.heappop(names.heap)
         count += 1
     if not names.heap and names.end is None:

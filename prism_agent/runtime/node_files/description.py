@@ -6,6 +6,7 @@ import os
 import stat
 from typing import Final
 
+from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.kernel import current
@@ -42,6 +43,11 @@ _TMPFS: Final = 0x01021994
 _TIME_MIN_NS: Final = -62_135_596_800 * 10**9
 #: A protobuf Timestamp ends with the year 9999.
 _TIME_MAX_NS: Final = 253_402_300_799 * 10**9
+_TYPES: Final = {
+    stat.S_IFREG: sandbox_pb2.FILE_TYPE_REGULAR,
+    stat.S_IFDIR: sandbox_pb2.FILE_TYPE_DIRECTORY,
+    stat.S_IFLNK: sandbox_pb2.FILE_TYPE_SYMLINK,
+}
 
 
 def valid_text(name: str) -> str:
@@ -99,39 +105,48 @@ def refuse_memory(descriptor: int, path: str = "") -> None:
         )
 
 
+def common_info(mode: int, ids: tuple[int, int], names: tuple[str, str]) -> bytes:
+    """Return the part of the API message that many files have in common, serialized.
+
+    Args:
+        mode: The `st_mode` of the files.
+        ids: Their user and group in the sandbox.
+        names: The names of these two.
+    """
+    kind = _TYPES.get(stat.S_IFMT(mode), sandbox_pb2.FILE_TYPE_OTHER)
+    info = sandbox_pb2.FileInfo(type=kind, mode=stat.S_IMODE(mode))
+    info.user_id, info.group_id = ids
+    info.owner, info.group = names
+    return info.SerializeToString()
+
+
 def file_info(
-    path: str, status: os.stat_result, name: str = "", directory: int | None = None
+    common: bytes, path: str, status: os.stat_result, name: str, directory: int | None
 ) -> sandbox_pb2.FileInfo:
     """Return the API message for a file.
 
     Args:
+        common: The result of `common_info` for it.
         path: Its path in the sandbox.
         status: The file's `stat` result.
         name: For a link: its name in `directory`, to read its target.
         directory: Descriptor of the directory; if None, don't read the target.
     """
-    kind = sandbox_pb2.FILE_TYPE_OTHER
-    if stat.S_ISREG(status.st_mode):
-        kind = sandbox_pb2.FILE_TYPE_REGULAR
-    elif stat.S_ISDIR(status.st_mode):
-        kind = sandbox_pb2.FILE_TYPE_DIRECTORY
-    elif stat.S_ISLNK(status.st_mode):
-        kind = sandbox_pb2.FILE_TYPE_SYMLINK
-    info = sandbox_pb2.FileInfo(
-        path=valid_text(path),
-        type=kind,
-        size_bytes=status.st_size,
-        mode=stat.S_IMODE(status.st_mode),
-    )
-    for field, time_ns in (
-        (info.modify_time, status.st_mtime_ns),
-        (info.access_time, status.st_atime_ns),
-        (info.change_time, status.st_ctime_ns),
-    ):
-        # FromNanoseconds would check the range again, which slows down a listing.
-        field.seconds, field.nanos = divmod(min(max(time_ns, _TIME_MIN_NS), _TIME_MAX_NS), 10**9)
-    if kind == sandbox_pb2.FILE_TYPE_SYMLINK and directory is not None:
+    info = sandbox_pb2.FileInfo.FromString(common)
+    info.path = path if path.isascii() else valid_text(path)
+    info.size_bytes = status.st_size
+    _set_time(info.modify_time, status.st_mtime_ns)
+    _set_time(info.access_time, status.st_atime_ns)
+    _set_time(info.change_time, status.st_ctime_ns)
+    if stat.S_ISLNK(status.st_mode) and directory is not None:
         # The sandbox may have replaced the link meanwhile.
         with contextlib.suppress(OSError):
             info.link_target = valid_text(system.readlink(name, dir_fd=directory))
     return info
+
+
+def _set_time(field: Timestamp, time_ns: int) -> None:
+    if not _TIME_MIN_NS <= time_ns <= _TIME_MAX_NS:
+        time_ns = _TIME_MIN_NS if time_ns < 0 else _TIME_MAX_NS
+    # FromNanoseconds would check the range again, which slows down a listing.
+    field.seconds, field.nanos = divmod(time_ns, 10**9)

@@ -35,7 +35,7 @@ from prism_agent.guest.files.listing import list_page
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
-from prism_agent.runtime.node_files.description import file_info, refuse_memory
+from prism_agent.runtime.node_files.description import common_info, file_info, refuse_memory
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.rights import FilePermissions
 from prism_agent.runtime.node_files.user_database import OwnerNames, find_user
@@ -94,6 +94,8 @@ class SandboxFiles:
         self.rights = FilePermissions(root, ids)
         #: The names of users and groups. They are read when the first file is described.
         self._names: OwnerNames | None = None
+        #: The results of `common_info` by mode, user and group. One page of a list bounds them.
+        self._common: dict[tuple[int, int, int], bytes] = {}
         self._open: list[int] = [root]
         #: Directory and name of a temporary file, which `close` deletes.
         self._temporary: tuple[int, str] | None = None
@@ -131,12 +133,13 @@ class SandboxFiles:
         self, path: str, status: os.stat_result, name: str = "", directory: int | None = None
     ) -> sandbox_pb2.FileInfo:
         """Return the API message for a file with its owner. The arguments are as in `file_info`."""
-        info = file_info(path, status, name, directory)
-        if self._names is None:
-            self._names = OwnerNames(self._root)
-        info.user_id, info.group_id = self._ids.of_file(status)
-        info.owner, info.group = self._names.find(info.user_id, info.group_id)
-        return info
+        key = (status.st_mode, status.st_uid, status.st_gid)
+        if (common := self._common.get(key)) is None:
+            if self._names is None:
+                self._names = OwnerNames(self._root)
+            ids = self._ids.of_file(status)
+            common = self._common[key] = common_info(status.st_mode, ids, self._names.find(*ids))
+        return file_info(common, path, status, name, directory)
 
     def find_user(self, text: str) -> User:
         """Return a user of the sandbox, as `user_database.find_user` does."""
@@ -284,7 +287,8 @@ class SandboxFiles:
             info = self.info(prefix + name, status, name, directory)
             if with_attributes:
                 with self.rights.with_sandbox_privileges(status):
-                    info.attributes.update(read_attributes(directory, name, status))
+                    if attributes := read_attributes(directory, name, status):
+                        info.attributes.update(attributes)
             return info
 
         with translate_os_errors(path):

@@ -207,6 +207,24 @@ def test_all_descriptors_are_closed_although_one_close_fails(tmp_path: Path) -> 
     assert root in closed
 
 
+@pytest.mark.parametrize("others", [{"st_mode": 0o40700}, {"st_uid": 7}, {"st_gid": 7}])
+def test_a_description_does_not_depend_on_earlier_ones(
+    others: dict[str, int], tmp_path: Path
+) -> None:
+    times = {"st_mtime_ns": -(10**30), "st_atime_ns": -1, "st_ctime_ns": 10**30}
+    values = {"st_mode": 0o100644, "st_uid": 0, "st_gid": 0, "st_size": 1, **times}
+    first: Any = SimpleNamespace(**values)
+    second: Any = SimpleNamespace(**values | others)
+    used, new = (SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(0)) for _ in range(2))
+    with contextlib.closing(used), contextlib.closing(new):
+        info = used.info("/\udcff", first)
+        assert used.info("/b", second) == new.info("/b", second)
+    assert info.path == "/\ufffd"
+    assert info.modify_time.ToJsonString() == "0001-01-01T00:00:00Z"
+    assert info.access_time.ToNanoseconds() == -1
+    assert info.change_time.ToJsonString() == "9999-12-31T23:59:59Z"
+
+
 def test_a_list_that_is_too_large_does_not_blame_the_number_of_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
