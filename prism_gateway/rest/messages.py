@@ -7,12 +7,16 @@ import json
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from functools import partial
+from operator import methodcaller
 from typing import Any, Final, TypeVar
 
+import msgspec
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import BATCH_ITEMS_MAX
@@ -26,6 +30,7 @@ from prism_gateway.rest.routes import Route
 from prism_gateway.rest.shapes import TEXT_MESSAGES, check_shape, is_map
 
 Result = TypeVar("Result")
+_Writer = Callable[[Any], Any]
 
 #: Converts large messages. It has only one thread, so that large messages leave CPU time for all
 #: other requests.
@@ -49,48 +54,84 @@ def to_json(message: Message) -> bytes:
     Unlike protobuf's own writer, this one keeps fields with default values, such as the exit code
     0, and writes integers of 64 bits as numbers. Every parser of protobuf's JSON accepts both.
     """
-    return json.dumps(_to_object(message), ensure_ascii=False).encode()
+    # The same text as from `json.dumps`, which takes three times as long.
+    return msgspec.json.format(msgspec.json.encode(_to_object(message)), indent=0)
 
 
 def _to_object(message: Any) -> dict[str, Any]:
-    values = dict(_defaults(message.DESCRIPTOR))
+    defaults, writers = _layout(message.DESCRIPTOR)
+    values = defaults.copy()
     for field, value in message.ListFields():
-        if not field.is_repeated:
-            values[field.json_name] = _to_value(field, value)
-        elif is_map(field):
-            entry = field.message_type.fields_by_name["value"]
-            values[field.json_name] = {key: _to_value(entry, value[key]) for key in value}
-        else:
-            values[field.json_name] = [_to_value(field, each) for each in value]
+        name, write = writers[field]
+        values[name] = value if write is None else write(value)
     return values
 
 
 @functools.cache
-def _defaults(descriptor: Any) -> dict[str, Any]:
-    """Return the JSON of a message in which no field is set."""
-    values: dict[str, Any] = {}
+def _layout(descriptor: Any) -> tuple[dict[str, Any], dict[Any, tuple[str, _Writer | None]]]:
+    """Return the JSON of a message in which no field is set, and each field's name and writer.
+
+    To ask the descriptors for each value would double the time for a long list.
+    """
+    defaults: dict[str, Any] = {}
+    writers = {}
     for field in descriptor.fields:
+        write = _field_writer(field)
+        writers[field] = (field.json_name, write)
         if field.is_repeated:
-            values[field.json_name] = {} if is_map(field) else []
+            defaults[field.json_name] = {} if is_map(field) else []
         elif not field.has_presence:
-            values[field.json_name] = _to_value(field, field.default_value)
-    return values
+            defaults[field.json_name] = write(field.default_value) if write else field.default_value
+    return defaults, writers
 
 
-def _to_value(field: Any, value: Any) -> Any:
+def _field_writer(field: Any) -> _Writer | None:
+    """Return the function that converts a field for JSON; None if it needs no conversion."""
+    if not field.is_repeated:
+        return _value_writer(field)
+    if is_map(field):
+        entry = _value_writer(field.message_type.fields_by_name["value"])
+        return (lambda values: {key: entry(values[key]) for key in values}) if entry else dict
+    item = _value_writer(field)
+    return (lambda values: [item(each) for each in values]) if item else list
+
+
+def _value_writer(field: Any) -> _Writer | None:
     match field.type:
+        case FieldDescriptor.TYPE_MESSAGE if field.message_type is Timestamp.DESCRIPTOR:
+            return _write_time
         case FieldDescriptor.TYPE_MESSAGE:
             is_text = field.message_type.full_name in TEXT_MESSAGES
-            return value.ToJsonString() if is_text else _to_object(value)
+            return methodcaller("ToJsonString") if is_text else _to_object
         case FieldDescriptor.TYPE_ENUM:
+            names = {number: it.name for number, it in field.enum_type.values_by_number.items()}
             # A newer control node can send a value that has no name here.
-            known = field.enum_type.values_by_number.get(value)
-            return known.name if known else value
+            return lambda number: names.get(number, number)
         case FieldDescriptor.TYPE_BYTES:
-            return base64.b64encode(value).decode()
-        case FieldDescriptor.TYPE_DOUBLE if not math.isfinite(value):
-            return json.dumps(value)  # "NaN" or "Infinity", as a string
-    return value
+            return lambda data: base64.b64encode(data).decode()
+        case FieldDescriptor.TYPE_DOUBLE | FieldDescriptor.TYPE_FLOAT:
+            return _write_number
+    return None
+
+
+def _write_number(number: float) -> msgspec.Raw | str:
+    """Return a number as Python writes it, or "NaN" or "Infinity" as a string."""
+    return msgspec.Raw(repr(number)) if math.isfinite(number) else json.dumps(number)
+
+
+def _write_time(time: Timestamp) -> str:
+    """Like `ToJsonString`, which takes half of the time for the list of a directory."""
+    seconds = time.seconds
+    nanos = time.nanos
+    if not (0 <= seconds < 2**32 and 0 <= nanos < 10**9):
+        return time.ToJsonString()
+    fraction = f".{nanos:09}".removesuffix("000").removesuffix("000") if nanos else ""
+    return f"{_write_seconds(seconds)}{fraction}Z"
+
+
+@functools.lru_cache(maxsize=256)  # the times of a file, and of its neighbours, are often close
+def _write_seconds(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
 
 
 async def write_json(message: Message) -> bytes:

@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import math
 from typing import Any
 
 import pytest
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.wrappers_pb2 import DoubleValue
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
@@ -109,6 +111,28 @@ def test_json_of_the_wrong_shape_names_the_field_and_the_shape(spec: Any, messag
 def test_answers_have_default_values_and_numbers() -> None:
     written = json.loads(to_json(pb.ExecExit(step=1 << 40)))
     assert written == {"exitCode": 0, "signal": 0, "reason": "", "step": 1 << 40}
+
+
+@pytest.mark.parametrize("seconds", [-62_135_596_800, -1, 0, 1_700_000_000, 253_402_300_799])
+@pytest.mark.parametrize("nanos", [0, 1, 1000, 1_000_000, 100_000_000, 1_000_001, 999_999_999])
+def test_times_are_written_as_by_protobuf(seconds: int, nanos: int) -> None:
+    info = pb.FileInfo(modify_time={"seconds": seconds, "nanos": nanos})
+    assert json.loads(to_json(info))["modifyTime"] == info.modify_time.ToJsonString()
+
+
+def test_text_is_written_as_by_the_json_module() -> None:
+    text = "".join(map(chr, range(300))) + "\u2028\U0001f600"
+    written = to_json(pb.ListFilesResponse(files=[{"path": text, "attributes": {text: ""}}, {}]))
+    assert written == json.dumps(json.loads(written), ensure_ascii=False).encode()
+    assert json.loads(written)["files"][0]["path"] == text
+
+
+@pytest.mark.parametrize(
+    ("number", "text"),
+    [(0, b"0.0"), (1e-7, b"1e-07"), (1e16, b"1e+16"), (math.nan, b'"NaN"')],
+)
+def test_numbers_are_written_as_by_the_json_module(number: float, text: bytes) -> None:
+    assert to_json(DoubleValue(value=number)) == b'{"value": %s}' % text
 
 
 def _fill(message: Any, depth: int = 4) -> Any:
