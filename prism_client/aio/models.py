@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Literal
+from datetime import datetime, timedelta, timezone
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from prism.secret.v1 import secret_pb2
     from prism.snapshot.v1 import snapshot_pb2
     from prism.volume.v1 import volume_pb2
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
 @dataclass(frozen=True)
@@ -570,15 +573,20 @@ class FileInfo:
     @classmethod
     def from_proto(cls, info: pb.FileInfo) -> "FileInfo":
         """Return the description of a file."""
-        kind: Any = enum_name(pb.FileType.DESCRIPTOR, info.type).lower()
         return cls(
             path=info.path,
-            type="file" if kind == "regular" else kind,
+            type=_file_type(info.type),
             size_bytes=info.size_bytes,
             mode=info.mode,
             modify_time=to_datetime(info.modify_time),
             link_target=info.link_target,
         )
+
+
+@lru_cache
+def _file_type(number: int) -> Any:
+    kind = enum_name(pb.FileType.DESCRIPTOR, number).lower()
+    return "file" if kind == "regular" else kind
 
 
 @dataclass(frozen=True)
@@ -609,4 +617,8 @@ class FileEvent:
 
 def to_datetime(time: "Timestamp") -> datetime:
     """Return a time with the time zone UTC."""
+    seconds = time.seconds
+    nanos = time.nanos
+    if 0 <= seconds < 2**32 and 0 <= nanos < 10**9:  # twice as fast, for long lists
+        return _EPOCH + timedelta(0, seconds, nanos // 1000)
     return time.ToDatetime(tzinfo=timezone.utc)

@@ -191,21 +191,23 @@ async def _find(call: SandboxCall, path: str) -> pb.FileInfo | None:
 
 async def _describe(call: SandboxCall, info: pb.FileInfo) -> dict[str, Any]:
     """Return the description of a file. For a link it has the type and the path of the target."""
-    is_link = info.type == pb.FILE_TYPE_SYMLINK
+    path = info.path
+    kind = info.type
+    mode = info.mode
     entry: dict[str, Any] = {
-        "name": posixpath.basename(info.path),
-        "type": _TYPES.get(info.type, "FILE_TYPE_UNSPECIFIED"),
-        "path": info.path,
+        "name": path.rpartition("/")[2],
+        "type": _TYPES.get(kind, "FILE_TYPE_UNSPECIFIED"),
+        "path": path,
         "size": str(info.size_bytes),
-        "mode": info.mode,
-        "permissions": stat.filemode(info.mode | _KINDS.get(info.type, 0)),
+        "mode": mode,
+        "permissions": stat.filemode(mode | _KINDS.get(kind, 0)),
         "owner": info.owner,
         "group": info.group,
         "modifiedTime": format_time(to_datetime(info.modify_time)),
     }
-    if metadata := read_metadata(info.attributes):
+    if info.attributes and (metadata := read_metadata(info.attributes)):
         entry["metadata"] = metadata
-    if is_link:
+    if kind == pb.FILE_TYPE_SYMLINK:
         target = await _follow_links(call, info)
         entry.update(isSymlink=True, symlinkTarget=posixpath.normpath(target.path))
         entry["type"] = _TYPES.get(target.type, "FILE_TYPE_UNSPECIFIED")
