@@ -9,11 +9,12 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.archives import ArchiveService
-from prism_agent.api.requests import Context, read_start
+from prism_agent.api.requests import Context, expect_chunks, read_start
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError, WrongStateError
+from prism_contract.rpc.chunks import Chunk
 from prism_daemon_base import loop_turns
 
 #: Port numbers have 16 bits. A larger number is refused.
@@ -78,9 +79,10 @@ class PortService(ArchiveService):
 
     async def ForwardPort(
         self, request_iterator: AsyncIterator[sandbox_pb2.ForwardPortRequest], context: Context
-    ) -> AsyncIterator[sandbox_pb2.ForwardPortResponse]:
+    ) -> AsyncIterator[Any]:
         """Connect to a port of a sandbox, and copy bytes both ways until both sides have ended."""
         start: sandbox_pb2.ForwardPortStart = await read_start(request_iterator)
+        expect_chunks(context, sandbox_pb2.ForwardPortRequest, "data")
         async with await self._find_forward(start, context) as forward:
             if not start.connection:
                 with _translate_errors():
@@ -90,7 +92,7 @@ class PortService(ArchiveService):
             yield response
             async with BackgroundTask(_send(forward, request_iterator)):
                 async for data in forward.receive():
-                    yield sandbox_pb2.ForwardPortResponse(data=data)
+                    yield Chunk(sandbox_pb2.ForwardPortResponse(), "data", data)
                 response = sandbox_pb2.ForwardPortResponse()
                 response.eof.SetInParent()
                 yield response

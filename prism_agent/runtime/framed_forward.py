@@ -130,7 +130,7 @@ class FramedForward(PortForward):
             raise EOFError
         return await reader.readexactly(length)
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: bytes | memoryview) -> None:
         """Send data to the sandbox, and wait while the send buffer is full.
 
         Raises:

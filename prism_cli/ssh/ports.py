@@ -3,18 +3,14 @@
 import asyncio
 import contextlib
 import ipaddress
-from typing import Final
 
 import asyncssh
 from asyncssh.stream import SSHTCPStreamSession
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.hosts import DOMAIN
-from prism_client.aio.forwarding import PortForwarder, PortStream
+from prism_client.aio.forwarding import SEND_BYTES, PortForwarder, PortStream
 from prism_contract.errors import PrismError
-
-#: The most that is read from the SSH channel and sent to the sandbox at a time.
-_READ_BYTES: Final = 64 * 1024
 
 
 async def open_port(
@@ -89,7 +85,7 @@ async def _forward(
     """Pass data in both directions until both have ended."""
 
     async def send() -> None:
-        while data := await reader.read(_READ_BYTES):
+        while data := await reader.read(SEND_BYTES):
             await stream.send(data)
         await stream.end()
 

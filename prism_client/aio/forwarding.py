@@ -30,11 +30,12 @@ from prism_contract.errors import (
     SandboxSavedError,
 )
 from prism_contract.reasons import has_trait
+from prism_contract.rpc.chunks import Chunk
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
-#: Bytes per message: small compared with the flow-control window, and large compared with the
-#: overhead of a message.
-_READ_BYTES: Final = 64 * 1024
+#: The most data in one message. With 64 KiB, an upload takes twice the time. The node holds a few
+#: messages for each connection whose program does not read.
+SEND_BYTES: Final = 256 * 1024
 #: Maximum number of bytes that are buffered from a local connection until they can be sent.
 _READ_AHEAD_BYTES: Final = 128 * 1024
 #: A value of SO_LINGER: closing the socket resets the connection.
@@ -60,7 +61,7 @@ class PortStream:
     async def send(self, data: bytes) -> bool:
         """Send data. Return False if the connection has ended; `receive` says why."""
         try:
-            await self._call.write(pb.ForwardPortRequest(data=data))
+            await self._call.write(Chunk(pb.ForwardPortRequest(), "data", data))
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
             return False
         return True
@@ -82,9 +83,9 @@ class PortStream:
         try:
             # After a failed write, `read` of the call drops the responses that have arrived.
             async for response in self._call:
-                kind = response.WhichOneof("response")
-                if kind == "eof" or (kind == "data" and response.data):
-                    return response.data  # type: ignore[no-any-return]
+                data: bytes = response.data  # each access makes a copy
+                if data or response.HasField("eof"):
+                    return data
             await _raise_for_status(self._call)
         except grpc.aio.AioRpcError as error:
             raise to_typed(from_rpc_error(error)) from None
@@ -377,7 +378,7 @@ async def _transfer(
 async def _send(stream: PortStream, reader: asyncio.StreamReader) -> None:
     """Send the data of the local connection; close the stream if that connection is lost."""
     try:
-        while data := await reader.read(_READ_BYTES):
+        while data := await reader.read(SEND_BYTES):
             if not await stream.send(data):
                 # The receiving task gets the error.
                 return

@@ -149,7 +149,7 @@ class PortForward(ABC):
         """Return the next data; empty after the sandbox's EOF."""
         return await reader.read(limits.READ_BYTES)
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: bytes | memoryview) -> None:
         """Send data to the sandbox, and wait while the send buffer is full.
 
         Raises:
