@@ -13,6 +13,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.pipes import PIPE_BYTES, enlarge_pipe
 from prism_cli.signals import ENDING_SIGNALS, QUIT_SIGNAL, SIGPIPE
 from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
@@ -29,7 +30,7 @@ from prism_contract.reasons import has_trait
 
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
 #: The most that one read takes from standard input, until a read has found that much.
-_READ_BYTES: Final = 64 * 1024
+_READ_BYTES: Final = PIPE_BYTES
 #: Timeout for sending SIGPIPE to a command whose output is no longer read.
 _SIGPIPE_TIMEOUT_S: Final = 2.0
 #: Hints on how to attach to the command again after these errors, by error code.
@@ -51,15 +52,6 @@ EXPLANATIONS: Final = {
 
 #: The example in the hint for a sandbox without a network.
 _PYPI: Final = ("pypi.org", "files.pythonhosted.org")
-
-
-def _enlarge_input_pipe() -> None:
-    """Let the writer of standard input fill a whole message while the previous one is sent."""
-    if sys.platform == "linux":
-        import fcntl
-
-        with suppress(OSError):  # it is no pipe, or the kernel refuses
-            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES_MAX)
 
 
 class AttachedExec:
@@ -263,7 +255,7 @@ class AttachedExec:
             if len(data) == self._read_bytes == _READ_BYTES:
                 # Each read becomes a message, whose cost hardly depends on its size.
                 self._read_bytes = CHUNK_BYTES_MAX
-                _enlarge_input_pipe()
+                enlarge_pipe(0)
             if self._detach_keys is None or not data:
                 return data
             data, is_detaching = self._detach_keys.feed(data)

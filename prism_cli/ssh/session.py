@@ -26,6 +26,7 @@ from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
 from prism_contract.causes import ALL_RECOVERIES
 from prism_contract.errors import PrismError
+from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.numerals import parse_integer
 from prism_contract.reasons import has_trait
 
@@ -45,8 +46,6 @@ _TRANSFER: Final = re.compile(r"git-(upload-pack|receive-pack|upload-archive) |r
 _SCP_SERVER: Final = re.compile(r"scp(?: +-[a-z]+)* +-[tf] ")
 #: The line with which `scp -O` announces a file or a directory, and its mode.
 _SCP_ENTRY: Final = re.compile(rb"[CD]([0-7]{4}) ")
-#: The most of the client's input that is passed to the command at a time.
-_READ_BYTES: Final = 256 * 1024
 #: Amount of output that is buffered for the client while more output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024
 #: Exit status of a command that could not start or whose result is unknown. ssh uses the same
@@ -255,7 +254,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         """Forward the client's input to the command, until end of file."""
         # If the connection to the command breaks, the task for the output reports it.
         with contextlib.suppress(PrismError, OSError, asyncssh.Error):
-            while data := await self.stdin.read(_READ_BYTES):
+            while data := await self.stdin.read(CHUNK_BYTES_MAX):
                 await process.write(data)
             await process.close_stdin()
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import asyncssh
 
+from prism_cli.pipes import PIPE_BYTES, enlarge_pipe
 from prism_cli.terminal.errors import CliError
 
 
@@ -56,6 +57,8 @@ class _Reader(asyncio.Protocol):
         self._connection = connection
 
     def data_received(self, data: bytes) -> None:
+        if len(data) == PIPE_BYTES:
+            enlarge_pipe(sys.stdin.fileno())
         self._connection.data_received(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -63,17 +66,34 @@ class _Reader(asyncio.Protocol):
 
 
 class _PipeTransport(asyncio.Transport):
-    """Writes to standard output, and closes both pipes."""
+    """Writes to standard output, and closes both pipes.
+
+    The packets of one turn of the event loop leave together. ssh takes at most 32 KiB in a packet,
+    and bulk data is 15 % slower if each packet wakes it.
+    """
 
     def __init__(self, reader: asyncio.ReadTransport, writer: asyncio.WriteTransport) -> None:
         super().__init__({"peername": ("ssh", 0)})
         self._reader: Final = reader
         self._writer: Final = writer
+        self._packets: list[bytes | bytearray | memoryview] = []
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        if not self._packets:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._packets.append(data)
+
+    def _flush(self) -> None:
+        data = b"".join(self._packets)
+        self._packets.clear()
+        if self._writer.is_closing():
+            return
+        if len(data) > PIPE_BYTES:
+            enlarge_pipe(self._writer.get_extra_info("pipe").fileno())
         self._writer.write(data)
 
     def close(self) -> None:
+        self._flush()
         self._reader.close()
         self._writer.close()
 

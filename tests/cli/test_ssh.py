@@ -1,23 +1,26 @@
 """`prismctl ssh`: the configuration of ssh, and names of hosts."""
 
 import asyncio
+import fcntl
 import os
 import signal
 import stat
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.pipes import PIPE_BYTES
 from prism_cli.ssh import server, streams
 from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
 from prism_cli.ssh.session import CommandSession
 from prism_cli.terminal.errors import CliError
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import CHUNK_BYTES_MAX
 from tests import needs
 from tests.cli.runners import Run
 from tests.rigs.programs import run_program
@@ -182,6 +185,45 @@ async def test_the_proxy_refuses_an_input_that_is_no_pipe(monkeypatch: pytest.Mo
         monkeypatch.setattr(streams, "sys", Mock(stdin=empty, stdout=output))
         with pytest.raises(CliError, match="ssh runs this command"):
             await streams.StandardStreams().create_connection(Mock(), "", 0)
+
+
+async def test_the_packets_of_one_turn_leave_together_and_before_the_end() -> None:
+    writer = Mock(is_closing=lambda: writer.close.called)
+    transport = streams._PipeTransport(Mock(), writer)  # noqa: SLF001 - it needs no real pipes
+    transport.write(b"a")
+    transport.write(b"b")
+    await asyncio.sleep(0)
+    transport.write(b"last")
+    transport.abort()
+    transport.write(b"too late")
+    await asyncio.sleep(0)
+    assert writer.mock_calls == [call.write(b"ab"), call.write(b"last"), call.close()]
+
+
+@pytest.mark.parametrize(("size", "capacity"), [(100, PIPE_BYTES), (200_000, CHUNK_BYTES_MAX)])
+async def test_only_bulk_data_enlarges_the_pipes(
+    monkeypatch: pytest.MonkeyPatch, size: int, capacity: int
+) -> None:
+    from_ssh, ssh_output = os.pipe()
+    ssh_input, to_ssh = os.pipe()
+    with (
+        open(from_ssh) as stdin,  # noqa: ASYNC230
+        open(to_ssh, "w") as stdout,  # noqa: ASYNC230
+        open(ssh_output, "wb", buffering=0) as sent,  # noqa: ASYNC230
+        open(ssh_input, "rb") as received,  # noqa: ASYNC230
+    ):
+        monkeypatch.setattr(streams, "sys", Mock(stdin=stdin, stdout=stdout, stderr=sys.__stderr__))
+        has_arrived = asyncio.Event()
+        connection = Mock(data_received=lambda _: has_arrived.set())
+        transport, _ = await streams.StandardStreams().create_connection(lambda: connection, "", 0)
+        data = os.urandom(size)
+        sent.write(data[:PIPE_BYTES])
+        transport.write(data)
+        await has_arrived.wait()
+        assert await asyncio.to_thread(received.read, size) == data
+        assert [fcntl.fcntl(it, fcntl.F_GETPIPE_SZ) for it in (sent, received)] == [capacity] * 2
+        transport.close()
+        await asyncio.sleep(0)
 
 
 async def test_a_reverse_forward_wakes_the_sandbox_first(monkeypatch: pytest.MonkeyPatch) -> None:
