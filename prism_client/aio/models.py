@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import datetime, timezone
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from prism.secret.v1 import secret_pb2
     from prism.snapshot.v1 import snapshot_pb2
     from prism.volume.v1 import volume_pb2
-
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
 @dataclass(frozen=True)
@@ -617,8 +615,4 @@ class FileEvent:
 
 def to_datetime(time: "Timestamp") -> datetime:
     """Return a time with the time zone UTC."""
-    seconds = time.seconds
-    nanos = time.nanos
-    if 0 <= seconds < 2**32 and 0 <= nanos < 10**9:  # twice as fast, for long lists
-        return _EPOCH + timedelta(0, seconds, nanos // 1000)
     return time.ToDatetime(tzinfo=timezone.utc)

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from datetime import UTC
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import Mock
@@ -37,7 +36,6 @@ from prism_client import (
     UnreachableError,
 )
 from prism_client.aio.connection import Connection
-from prism_client.aio.models import FileInfo
 from prism_client.aio.operations.batches import split_into_chunks
 from prism_client.aio.operations.waking import ensure_running
 from prism_client.aio.results import ExecTimeoutError, Result, check_cluster_faults
@@ -557,11 +555,3 @@ def test_a_name_that_only_begins_several_other_names_is_not_found(fake: FakePris
 async def test_a_huge_size_of_a_volume_is_an_invalid_argument(size: int) -> None:
     with pytest.raises(InvalidArgumentError, match="size: out of range"):
         await AsyncVolumes(Mock()).create("data", size=size)
-
-
-@pytest.mark.parametrize("seconds", [-1, 0, 2**32 - 1, 253_402_300_799])
-@pytest.mark.parametrize("nanos", [0, 1999, 999_999_999])
-def test_times_of_files_are_those_of_protobuf(seconds: int, nanos: int) -> None:
-    info = pb.FileInfo(modify_time={"seconds": seconds, "nanos": nanos})
-    expected = info.modify_time.ToDatetime(tzinfo=UTC)
-    assert FileInfo.from_proto(info).modify_time.isoformat() == expected.isoformat()

@@ -10,7 +10,7 @@ from python_multipart.multipart import parse_options_header
 
 from prism_client.aio.operations import commands, files
 from prism_client.aio.results import ExecTimeoutError
-from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_contract.limits import BATCH_ITEMS_MAX, KIB, MIB
 from prism_contract.names import shorten
 from prism_daemon_base import loop_turns
@@ -158,10 +158,11 @@ async def _read_small(chunks: AsyncIterator[bytes]) -> tuple[bytes, bool]:
     return bytes(head), True
 
 
-async def _chain(head: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _chain(head: bytes, rest: AsyncIterator[bytes] | None = None) -> AsyncIterator[bytes]:
     yield head
-    async for chunk in rest:
-        yield chunk
+    if rest is not None:
+        async for chunk in rest:
+            yield chunk
 
 
 async def _write_batch(
@@ -181,7 +182,15 @@ async def _write_batch(
             as_root=for_root > 0,
             attributes=_attributes(metadata),
         )
-        response = await files.write_some(call.sandbox, request)
+        try:
+            response = await files.write_some(call.sandbox, request)
+        except PrismError as error:
+            if error.reason != "UNIMPLEMENTED":
+                raise
+            # During an upgrade, a gateway can be newer than the node.
+            for path, data in batch[-len(left) :]:
+                await _write(call, path, metadata, _chain(data))
+            return
         del left[: response.written]
         for_root = max(for_root - response.written, 0) if for_root else response.left_to_root
 

@@ -121,6 +121,15 @@ async def test_a_batch_goes_on_where_the_node_has_stopped(monkeypatch: pytest.Mo
     ]
 
 
+async def test_a_node_that_is_not_upgraded_yet_gets_single_writes(
+    single_write: AsyncMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = [pb.WriteFilesResponse(written=1), PrismError("no method", reason="UNIMPLEMENTED")]
+    monkeypatch.setattr(files, "write_some", AsyncMock(side_effect=answers))
+    await file_contents.upload(call_with(), "", *upload_of(4))
+    assert [each.args[1].path[-1] for each in single_write.call_args_list] == ["0", "2", "3"]
+
+
 @pytest.mark.usefixtures("single_write")
 async def test_a_node_that_writes_nothing_is_not_asked_forever() -> None:
     with pytest.raises(PrismError, match="has written no file"):
