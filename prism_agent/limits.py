@@ -181,7 +181,7 @@ FILE_CALLS_END_S: Final = 5.0
 
 # ── port forwarding ──
 
-#: Connections to ports of one sandbox. Each takes about 1.5 MiB if its program does not read.
+#: Connections to ports of one sandbox. Each takes 1.5 to 5 MiB if its program does not read.
 FORWARDS_MAX: Final = 256
 #: The same for all sandboxes of the node together. Further ones wait.
 FORWARDS_NODE_MAX: Final = 1024

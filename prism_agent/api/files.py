@@ -49,6 +49,8 @@ _Response = TypeVar(
     | sandbox_pb2.WriteArchiveResponse
     | sandbox_pb2.WriteFilesResponse,
 )
+#: These calls write only whole files, so they can run again after an interruption.
+_WholeFiles = sandbox_pb2.WriteFileRequest | sandbox_pb2.WriteFilesRequest
 #: Gives a received file its path.
 _Finish = Callable[[], Coroutine[Any, Any, sandbox_pb2.FileInfo]]
 #: A larger mode is refused, so a request cannot set setuid, setgid or the sticky bit.
@@ -134,7 +136,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 exposure = Exposure.OVERLAP if history.writer.has_unread_files() else Exposure.NONE
                 exposure = Exposure.NETWORK if gate.can_change_volumes else exposure
                 await gate.begin(key, text, exposure)
-            is_atomic = isinstance(request, sandbox_pb2.WriteFileRequest)
+            is_atomic = isinstance(request, _WholeFiles)
             with history.file_call(*step, call=key, is_atomic=is_atomic) as responses:
                 try:
                     response = await work(call)
@@ -207,6 +209,8 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     ) -> sandbox_pb2.WriteFilesResponse:
         """Write small files in their order, and return how many were written."""
         split_path(request.path, "path")
+        if request.as_root and request.path.startswith("~"):  # it would not be the user's home
+            raise InvalidArgumentError("path: with as_root, it cannot begin with ~", field="path")
         check_attributes(request.attributes)
         if not 0 < len(request.files) <= limits.BATCH_ITEMS_MAX:
             raise InvalidArgumentError(f"files: use 1 to {limits.BATCH_ITEMS_MAX}", field="files")

@@ -73,6 +73,8 @@ class FileBatch:
         """Yield True for each file that is written, and then False for each one left to root."""
         is_writing = True
         for parent, files in groupby(self._files, lambda file: posixpath.dirname(file[0])):
+            if not is_writing and is_integer(self._user):
+                return  # if root created the next directory too, it would get another group
             with translate_os_errors(parent), self._tree.closing_files():
                 info = self._describe(parent, creates=is_writing)
                 directory = None
@@ -131,4 +133,4 @@ class FileBatch:
             pending.write(data)
             file = pending.complete(0, None, self._attributes)
             if self._owner and self._tree.info(path, system.fstat(file)).owner != self._user:
-                self._tree.change_owner(path, self._owner)
+                self._tree.change_owner(directory, posixpath.basename(path), self._owner)

@@ -343,17 +343,18 @@ class SandboxFiles:
             if not exist_ok:
                 raise
             was_created = False
-        self._close_one(directory)
         if was_created and owner is not None:
-            self.change_owner(path, owner)
+            self.change_owner(directory, name, owner)
+        self._close_one(directory)
         return was_created
 
-    def change_owner(self, path: str, owner: tuple[int, int]) -> None:
+    def change_owner(self, directory: int, name: str, owner: tuple[int, int]) -> None:
         """Give a file to a user and a group, by their ids on the host. A link is not followed."""
-        path_fd = self._resolve(self.absolute(path), os.O_NOFOLLOW)
-        self.rights.check_change(path_fd)
-        system.chown(f"/proc/self/fd/{path_fd}", *owner)
-        self._close_one(path_fd)
+        # Not by its path, which a program may have turned to another directory since the write.
+        if (path_fd := self.find_entry(directory, name)) is not None:
+            self.rights.check_change(path_fd)
+            system.chown(f"/proc/self/fd/{path_fd}", *owner)
+            self._close_one(path_fd)
 
     def make_link(self, path: str, target: str) -> sandbox_pb2.FileInfo:
         """Create a symbolic link, replacing an existing file or link. The target need not exist."""

@@ -190,6 +190,18 @@ async def _a_batch_of_files_gets_its_stored_result(lab: Lab, fault: Fault) -> No
     await fault()
 
 
+async def _a_cancelled_batch_of_files_runs_again(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    many = [pb.SmallFile(name=f"{number}/file") for number in range(1000)]
+    request = pb.WriteFilesRequest(path="/tmp/new", files=many, request_id="one")
+    call = lab.begin(files.write_some(reference_of(sandbox), request))
+    await until(lambda: sandbox.files.exists("/tmp/new"))
+    call.cancel()
+    assert (await files.write_some(reference_of(sandbox), request)).written
+    await fault()
+    await fault()
+
+
 async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int) -> None:
     cases = (
         _a_read_gets_its_lost_report_again,
@@ -203,6 +215,7 @@ async def test_a_retry_is_never_taken_for_a_new_call(tmp_path: Path, slack: int)
         _nor_does_an_upload_whose_agent_restarts,
         _nor_does_a_call_whose_key_was_evicted,
         _a_batch_of_files_gets_its_stored_result,
+        _a_cancelled_batch_of_files_runs_again,
     )
     barrier = asyncio.Barrier(len(cases))
     faults = iter(("kill", "restart"))

@@ -50,6 +50,15 @@ async def test_root_writes_where_the_user_cannot(agent: AgentProcess, sandbox: s
     assert await agent.sh(sandbox, "cat own/b old new/a") == "new" * 3
 
 
+@needs.agent_rights
+async def test_root_creates_no_directory_that_a_numeric_user_could(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    await agent.sh(sandbox, "echo app:x:4321:8::/:/bin/sh >>/etc/passwd")
+    await agent.sh(sandbox, "chmod 755 .; mkdir own; chown 4321 own")
+    assert await write_all(agent, sandbox, ["own/a", "own/new/b"], user="4321") == ["own/a"]
+
+
 async def test_a_batch_ends_at_the_file_that_fails(agent: AgentProcess, sandbox: str) -> None:
     error = await failure(write_all(agent, sandbox, ["d/a", "d/", "b"]))
     assert error.message == "'/workspace/d': this is a directory"
