@@ -98,7 +98,8 @@ def grow(target: Target, size: Size) -> Round:
     started = time.monotonic()
     with ThreadPoolExecutor(1) as pool:
         using = pool.submit(run, use_all())
-        wait_for("more nodes", lambda: target.nodes() > NODES_MAX / 2, TIMEOUT_S)
+        wait_for("more nodes", lambda: using.done() or target.nodes() > NODES_MAX / 2, TIMEOUT_S)
+        assert not using.done() or count < BURST, "the cluster has not grown"
         leader = target.cluster.leader()
         leader.kill()
         while not using.done():
