@@ -10,6 +10,16 @@
 
 enum { SCRIPT_BYTES = 16, MESSAGE_MAX = 100000, STORED_MAX = 200000, CALLS_MAX = 10 };
 
+/* Copy a message as Python does, so that the sanitiser checks its memory. */
+static void read_joined(const uint8_t *prefix) {
+    static volatile uint8_t copy[MESSAGE_MAX];
+    size_t size = (size_t)prefix[1] << 24 | prefix[2] << 16 | prefix[3] << 8 | prefix[4];
+    if (size > MESSAGE_MAX)
+        abort();
+    for (size_t i = 0; i < size; i++)
+        copy[i] = prefix[PREFIX_BYTES + i];
+}
+
 /* Check that the events can be parsed, and return the call of the last one. */
 static int32_t read_events(struct connection *connection, int32_t call) {
     const uint8_t *data;
@@ -18,10 +28,12 @@ static int32_t read_events(struct connection *connection, int32_t call) {
         struct event event;
         memcpy(&event, data + position, sizeof event);
         position += sizeof event + event.size;
-        if (event.type > EVENT_STOP_ACKED || position > size)
+        if (event.type > EVENT_JOINED_MESSAGE || position > size)
             abort();
         if (event.type == EVENT_MESSAGE && event.size > MESSAGE_MAX)
             abort();
+        if (event.type == EVENT_JOINED_MESSAGE)
+            read_joined((const uint8_t *)(intptr_t)event.value);
         if (event.type != EVENT_STOP_ACKED)
             call = event.call;
     }
