@@ -309,19 +309,13 @@ async def write_some(sandbox: SandboxRef, request: pb.WriteFilesRequest) -> pb.W
     return response
 
 
-async def extract(
-    sandbox: SandboxRef, archive: bytes, directory: str = "/", *, owner: str = ""
-) -> pb.WriteArchiveResponse:
-    """Unpack a tar archive in a directory. Without an `owner`, the files keep theirs."""
+async def extract(sandbox: SandboxRef, archive: bytes) -> pb.WriteArchiveResponse:
+    """Unpack a tar archive in the root directory. The files keep their owners."""
     from prism_client.aio.streams import archives  # it would slow down the start of `prismctl`
     from prism_formats.archive.parts import Part
 
     first = pb.WriteArchiveRequest(
-        sandbox=sandbox.id,
-        path=directory.encode(),
-        keep_owners=not owner,
-        owner=owner,
-        data=archive[:CHUNK_BYTES_MAX],
+        sandbox=sandbox.id, path=b"/", keep_owners=True, data=archive[:CHUNK_BYTES_MAX]
     )
     offsets = range(CHUNK_BYTES_MAX, len(archive), CHUNK_BYTES_MAX)
     rest = (Part(archive[begin : begin + CHUNK_BYTES_MAX]) for begin in offsets)

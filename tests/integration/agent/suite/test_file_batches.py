@@ -55,8 +55,8 @@ async def test_root_creates_no_directory_that_a_numeric_user_could(
     agent: AgentProcess, sandbox: str
 ) -> None:
     await agent.sh(sandbox, "echo app:x:4321:8::/:/bin/sh >>/etc/passwd")
-    await agent.sh(sandbox, "chmod 755 .; mkdir own; chown 4321 own")
-    assert await write_all(agent, sandbox, ["own/a", "own/new/b"], user="4321") == ["own/a"]
+    await agent.sh(sandbox, "chmod 755 .")
+    assert await write_all(agent, sandbox, ["new/a", "new/sub/b"], user="4321") == ["new/a"]
 
 
 async def test_a_batch_ends_at_the_file_that_fails(agent: AgentProcess, sandbox: str) -> None:
