@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import httpx
+import httpx2
 
 from bench.matrix import sides
 from bench.matrix.sides import Side, program
@@ -61,7 +61,7 @@ def open_sides(
             flags = (f"--listen=127.0.0.1:{port}", f"--api={api}", f"--e2b-image={image}")
             _start(stack, PRISMCTL.with_name("prism-gateway"), *flags, env=env, stderr=log)
             wait_for("the gateway", partial(_listens, port))
-        http = httpx.Client(
+        http = httpx2.Client(
             base_url=gateway,
             headers={"Authorization": f"Bearer {token}"},
             timeout=sides.TIMEOUT_S,

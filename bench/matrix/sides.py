@@ -36,7 +36,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final, TypeVar
 
-import httpx
+import httpx2
 
 from prism_client import AsyncPrism, Prism, Sandbox
 from prism_contract.limits import MIB
@@ -324,13 +324,13 @@ class Ssh(Side):
 class Rest(Side):
     name = "rest"
 
-    def __init__(self, sdk: Sdk, http: httpx.Client, image: str) -> None:
+    def __init__(self, sdk: Sdk, http: httpx2.Client, image: str) -> None:
         self.place = sdk.place
         self._http = http
         self._path = f"/v1/sandboxes/{sdk.sandbox.id}"
         self._image = image
 
-    def _call(self, method: str, path: str, **options: Any) -> httpx.Response:
+    def _call(self, method: str, path: str, **options: Any) -> httpx2.Response:
         return self._http.request(method, path, **options).raise_for_status()
 
     def _exec(self, path: str, **start: Any) -> bytes:
@@ -357,7 +357,7 @@ class Rest(Side):
         return self.run(argv).count(b"\n")
 
     def write(self, path: str, data: bytes) -> None:
-        # In parts, because httpx copies the rest of its buffer after each `send`.
+        # In parts, because httpx2 copies the rest of its buffer after each `send`.
         parts = (data[start : start + MIB] for start in range(0, len(data), MIB))
         self._call("PUT", f"{self._path}/files", params={"path": path}, content=parts)
 
@@ -380,7 +380,7 @@ class Mcp(Side):
 
     name = "mcp"
 
-    def __init__(self, sdk: Sdk, http: httpx.Client) -> None:
+    def __init__(self, sdk: Sdk, http: httpx2.Client) -> None:
         self.place = sdk.place
         self._http = http
         self._sandbox = sdk.sandbox.name
