@@ -194,6 +194,8 @@ def real(_: Size) -> Iterator[LocalTarget]:
         run(agent.start())
         try:
             with contextlib.closing(LocalTarget(cluster)) as target:
+                # An agent serves before it has registered, and the first workload would be skipped.
+                wait_for("a node with a runtime", target.runtimes, READY_TIMEOUT_S)
                 yield target
             run(agent.end(signal.SIGTERM))
             left = (
