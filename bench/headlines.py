@@ -1,7 +1,7 @@
 """One round of the headline workloads, for `bench/quick.py`.
 
 This file measures both commits of a comparison: its imports come from the checkout in PYTHONPATH.
-So it must use only names that the other commit has too: see `bench/other_commit.py`.
+So it must use only names that the other commit has too, which can be as old as the last release.
 
 The two sides take turns. After each turn, the program prints its figures as a line of JSON, and
 waits for a line on standard input. Most workloads have several short turns, because the speed of a
@@ -133,8 +133,7 @@ def _time_s(operation: Callable[[], object]) -> float:
 
 
 def _exec(sandbox: Any, command: str = "true") -> None:
-    # In commit 0e617eb4, to which a target refers, the method is called `run`.
-    (sandbox.exec if hasattr(sandbox, "exec") else sandbox.run)(command, check=True)
+    sandbox.exec(command, check=True)
 
 
 def _addresses(control: Cluster) -> str:
@@ -252,9 +251,6 @@ def _interfaces(meter: _Meter, directory: Path, size: Size) -> Steps:
 def _episodes(meter: _Meter, size: Size) -> Steps:
     target = meter.target
     prism = meter.target.async_prism
-    if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
-        yield from [{}, {}]  # both sides need the same number of turns
-        return
     # Both sides get the load of this checkout. The other commit's files may differ or be missing.
     prism_cli.bench.__path__.insert(0, str(Path(__file__).parents[1] / "prism_cli/bench"))
     from prism_cli.bench import episodes

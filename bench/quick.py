@@ -106,14 +106,7 @@ def run_round(
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="prism-bench-"))
             # In a session of its own, it gets no Ctrl-C. It cleans up when its input ends.
             process = subprocess.Popen(
-                [
-                    sys.executable,
-                    "-P",
-                    ROOT / "bench/other_commit.py",
-                    program,
-                    directory,
-                    *arguments,
-                ],
+                [sys.executable, "-P", program, directory, *arguments],
                 env={**environment(code), **variables, "XDG_CONFIG_HOME": directory},
                 cwd=code,
                 stdin=subprocess.PIPE,

@@ -191,14 +191,7 @@ def _measure(
 def _measure_checkout(code: Path) -> dict[str, Figures]:
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         process = subprocess.Popen(
-            [
-                sys.executable,
-                "-P",
-                ROOT / "bench/other_commit.py",
-                __file__,
-                *sys.argv[1:],
-                f"--measure-in={directory}",
-            ],
+            [sys.executable, "-P", __file__, *sys.argv[1:], f"--measure-in={directory}"],
             env={**environment(code), "XDG_CONFIG_HOME": directory},
             cwd=code,
             stdout=subprocess.PIPE,

@@ -1,6 +1,6 @@
 """Compares the CPU time of a short command with another commit, by turns. Needs root.
 
-python -m bench.commands f5e0d8d4
+python -m bench.commands HEAD~5
 """
 
 import contextlib
