@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import psutil
 
@@ -29,6 +29,7 @@ from bench.faults import processor_s
 from prism_cli.bench.load import Load
 from prism_cli.bench.runner import Size
 from prism_cli.bench.target import Target
+from prism_client import Sandbox
 from prism_client.config import load_config
 from prism_client.sync.event_loop import run
 from tests.rigs.agent.process import AgentProcess
@@ -132,7 +133,7 @@ def _time_s(operation: Callable[[], object]) -> float:
     return time.perf_counter() - began_s
 
 
-def _exec(sandbox: Any, command: str = "true") -> None:
+def _exec(sandbox: Sandbox, command: str = "true") -> None:
     sandbox.exec(command, check=True)
 
 

@@ -143,7 +143,7 @@ def fill(page: str, runs: Sequence[Run]) -> str:
     parts = {name: _table(table, outcomes) for name, table in LAYOUT.tables.items()}
     parts["runs"] = _table_of_runs(runs)
     parts["summary"] = (
-        f"The tables below have {verdicts.total()} targets: {verdicts[_MET]} met, "
+        f"`make bench` has {verdicts.total()} targets: {verdicts[_MET]} met, "
         f"{verdicts[_MISSED]} missed."
     )
     if missing := parts.keys() - {found[2] for found in _GENERATED.finditer(page)}:

@@ -85,8 +85,6 @@ class Ratio(NamedTuple):
 def lines(other: Values, this: Values) -> Iterator[tuple[str, ...]]:
     """Return a line for each figure: workload, figure, both values, ratio and verdict."""
     for (workload, figure), values in this.items():
-        if (workload, figure) not in other:  # the other commit lacks a feature
-            continue
         label, before = format_figure(figure, other[workload, figure])
         ratio = Ratio.of(other[workload, figure], values)
         shown = f"{ratio.mean:.2f} [{ratio.low:.2f}–{ratio.high:.2f}]"
@@ -163,7 +161,7 @@ def find_baseline(root: Path) -> str:
 
 def is_gain(other: Values, this: Values) -> bool:
     """Return whether this side may become the baseline."""
-    ratios = [Ratio.of(other[key], this[key]) for key in this.keys() & other.keys()]
+    ratios = [Ratio.of(other[key], this[key]) for key in this]
     has_loss = any(it.verdict == WORSE or it.mean > _RECORDED_RATIO_MAX for it in ratios)
     return not has_loss and any(it.verdict == BETTER for it in ratios)
 
