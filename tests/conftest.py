@@ -64,7 +64,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--serve-tests", type=int, help="only for tests/rootless.py")
 
 
+class _EarlyFailures:
+    """Names each failure at once, because an interrupted run may never print its summary."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        terminal = self._config.pluginmanager.get_plugin("terminalreporter")
+        if report.failed and terminal:
+            crash = getattr(report.longrepr, "reprcrash", None)
+            cause = (crash.message if crash else report.longreprtext).partition("\n")[0]
+            terminal.write(f"\nfailed: {report.nodeid}: {cause[:200]}\n", flush=True)
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(_EarlyFailures(config))
     if descriptor := config.getoption("serve_tests"):
         config.pluginmanager.register(rootless.Server(descriptor))
 

@@ -43,6 +43,8 @@ _POLL_S: Final = 0.05
 _PR_SET_CHILD_SUBREAPER: Final = 36
 #: How many of the last lines of a step's output CI prints after a failure.
 _SHOWN_LINES: Final = 400
+#: How many of the failed tests of a step the table names.
+_NAMED_FAILURES: Final = 5
 #: Matches the closing line of pytest.
 _COUNTS: Final = re.compile(r"^(?:=+ )?((?:\d+ failed, )?\d+ passed\b.* in [\d.]+s)", re.M)
 
@@ -218,6 +220,8 @@ def make(step: Step, root: Path, log: Path, minutes_left: float | None = None) -
     else:
         result = FAILED if re.search(step.failure, text, re.MULTILINE) else CUT
     remarks = re.findall(r"^(?:(?:\d+ )?skipped|passed only with more slack): .*", text, re.M)
+    if result != PASSED:
+        remarks += re.findall(r"^failed: \S+\.py\b.*", text, re.M)[:_NAMED_FAILURES]
     counts = _COUNTS.findall(text)[-1:]
     return Outcome(result, (time.monotonic() - began_s) / 60, (*counts, *remarks))
 

@@ -193,6 +193,18 @@ def test_the_deadline_hides_neither_a_failure_nor_a_hang(
     assert f"\ntwo {result} " in repository.run_ci(status=1, silence_s=silence_s)
 
 
+def test_the_table_names_a_failed_test_although_pytest_printed_no_summary(
+    repository: Repository, tmp_path: Path
+) -> None:
+    (tests := tmp_path / "test_cut.py").write_text(
+        "import os\ndef test_bad(): raise OSError('the cause')\ndef test_cut(): os._exit(1)\n"
+    )
+    pytest_run = f"cd {ROOT}; {sys.executable} -m pytest -q -p tests.conftest --rootdir {tmp_path}"
+    (repository.build / "two.sh").write_text(f"{pytest_run} {tests}")
+    table = repository.run_ci(status=1).partition("\ntwo FAILED ")[2]
+    assert "failed: test_cut.py::test_bad: OSError: the cause" in table.splitlines()[0]
+
+
 @pytest.mark.parametrize(
     "kind", [each for each in KINDS if isinstance(each.short, Short)], ids=lambda it: it.target
 )
