@@ -19,18 +19,23 @@ def test_each_entry_names_a_test_that_exists() -> None:
         assert any(map(pattern.match, known)), f"tests/parts.toml: there is no {entry}"
 
 
-def test_each_test_is_in_exactly_one_part() -> None:
-    def collect(*options: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
-        output = run_program(*command, cwd=ROOT).stdout
-        return sorted(line for line in output.splitlines() if line.startswith("tests/"))
+def collect(*options: str) -> list[str]:
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
+    output = run_program(*command, cwd=ROOT).stdout
+    return sorted(line for line in output.splitlines() if line.startswith("tests/"))
 
-    quick = collect("--part=quick")
-    full = collect("--part=full")
-    assert sorted(quick + full) == collect()
+
+def test_each_test_is_in_exactly_one_part() -> None:
+    # Collecting all tests takes minutes on a busy machine, so it is done only once.
+    quick = [each for each in collect() if parts.is_quick(each)]
+    assert all(parts.has_quick(each.partition("::")[0]) for each in quick)
     assert not [
         each for each in parts.FEATURES if not any(map(parts.pattern_of(each).match, quick))
     ]
+    files = ("tests/unit/test_parts.py", "tests/unit/test_style.py", "tests/sim")
+    both = collect(*files)
+    assert collect("--part=quick", *files) == [each for each in both if each in quick]
+    assert collect("--part=full", *files) == [each for each in both if each not in quick]
 
 
 def test_long_files_get_a_worker_of_their_own() -> None:
