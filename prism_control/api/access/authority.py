@@ -55,6 +55,7 @@ from prism_daemon_base.grpc_server.call_guard import end_call
 from prism_daemon_base.grpc_server.headers import Metadata
 from prism_daemon_base.grpc_server.local_user import is_local_daemon
 from prism_daemon_base.grpc_server.relay.groups import GroupIdentity
+from prism_daemon_base.notifier import Notifier
 
 #: A control node trusts its replica of the tokens for this time after a leader has confirmed it. So
 #: a revoked token is refused everywhere after this time, also by a node without contact to a
@@ -131,7 +132,11 @@ class Authority:
             self._set_open(is_open=False)
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
+        #: The newest confirmation, and the monotonic time of its start.
         self._confirming: asyncio.Task[None] | None = None
+        self._confirming_s = float("-inf")
+        #: Notified when a confirmation has succeeded or failed.
+        self._attempted = Notifier()
         #: All calls in progress that use a token or a ticket. A call is aborted when its token or
         #: ticket becomes invalid.
         self._calls: dict[ServerCall, _Proof] = {}
@@ -352,9 +357,8 @@ class Authority:
                     self.last_uses.forget_removed(table)
                 self._end_calls(table)
             if not self._is_open:
-                # Use a timeout: calls with invalid tokens must be aborted even while no leader
-                # answers.
-                await asyncio.wait((self._start_confirming(),), timeout=_CONFIRM_INTERVAL_S)
+                # No wait: calls with invalid tokens must end even while no leader answers.
+                self._start_confirming()
             await asyncio.sleep(_CONFIRM_INTERVAL_S)
 
     def _end_calls(self, table: TokenTable) -> None:
@@ -379,9 +383,16 @@ class Authority:
                 end_call(call, _refused("the token was revoked or has expired"))
 
     def _start_confirming(self) -> asyncio.Task[None]:
-        """Return the confirmation in progress; start one if there is none."""
-        if self._confirming is None or self._confirming.done():
+        """Return a confirmation in progress that has just begun.
+
+        Slow ones overlap. Otherwise the copy would become twice as old as one of them takes.
+        """
+        now_s = time.monotonic()
+        is_recent = now_s - self._confirming_s < _CONFIRM_INTERVAL_S / 2
+        if self._confirming is None or self._confirming.done() or not is_recent:
             self._confirming = asyncio.get_running_loop().create_task(self._confirm_copy())
+            self._confirming.add_done_callback(lambda _: self._attempted.notify())
+            self._confirming_s = now_s
         return self._confirming
 
     async def _confirm_copy(self) -> None:
@@ -398,7 +409,7 @@ class Authority:
             return
         table = self._table()
         if table is not None:
-            self._confirmed_s = started_s
+            self._confirmed_s = max(self._confirmed_s, started_s)
             self._set_open(is_open=not self._needs_tokens(table))
 
     async def confirmed(self) -> TokenTable:
@@ -407,21 +418,31 @@ class Authority:
         Raises:
             NoLeaderError: No leader has answered for some seconds.
         """
-        return await self._wait_confirmed(time.monotonic())
+        return await self._wait_confirmed(trust_s=0)
 
-    async def _wait_confirmed(self, after_s: float = float("-inf")) -> TokenTable:
+    async def _wait_confirmed(self, trust_s: float = TRUST_S) -> TokenTable:
         """Return the tokens after a leader has confirmed them.
 
+        A confirmation that begins during the wait is enough, however long it takes. Otherwise a
+        busy or distant leader would count as none.
+
         Args:
-            after_s: Monotonic time. All writes that were acknowledged before must be in the copy.
-                By default, the copy may lack the writes of the last `TRUST_S` seconds.
+            trust_s: An earlier confirmation is enough too, if it is at most so old.
         """
-        deadline_s = time.monotonic() + _CONFIRM_TIMEOUT_S
-        while (now_s := time.monotonic()) < deadline_s:
-            await asyncio.wait((self._start_confirming(),), timeout=deadline_s - now_s)
-            table = self._table()
-            if table is not None and self._confirmed_s >= max(after_s, time.monotonic() - TRUST_S):
-                return table
+        began_s = time.monotonic()
+
+        def confirmed_table() -> TokenTable | None:
+            oldest_s = min(began_s, time.monotonic() - trust_s)
+            return self._table() if self._confirmed_s >= oldest_s else None
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+                while confirmed_table() is None:
+                    self._start_confirming()
+                    # Thousands of calls at once would delay the next confirmation.
+                    await self._attempted.wait_batched()
+        if (table := confirmed_table()) is not None:
+            return table
         raise NoLeaderError(
             "this control node cannot check the caller, because it has no contact with a leader: "
             "use another control node, or try again",

@@ -313,6 +313,52 @@ async def test_a_revocation_on_another_control_node_counts_after_a_second(
         await bench.identify(secret)
 
 
+async def test_a_leader_that_needs_over_a_second_counts_and_so_do_its_revocations(
+    tmp_path: Path, clocks: Clocks
+) -> None:
+    bench = Bench(tmp_path)
+    kept, revoked = bench.add("kept"), bench.add("revoked")
+
+    def confirm_slowly() -> None:
+        clocks.ahead_s += 1.5
+        if bench.confirm.await_count == 2:
+            bench.table.remove(RemoveToken("id-revoked"))
+
+    bench.confirm.side_effect = confirm_slowly
+    assert (await bench.identify(kept)).name == "kept"
+    with pytest.raises(UnauthenticatedError, match="revoked"):
+        await bench.identify(revoked)
+
+
+async def test_a_slow_confirmation_from_before_a_call_is_not_enough(
+    tmp_path: Path, clocks: Clocks
+) -> None:
+    bench = Bench(tmp_path)
+    secret = bench.add("root")
+    rounds = asyncio.Queue[asyncio.Event]()
+
+    async def confirm() -> None:
+        rounds.put_nowait(answered := asyncio.Event())
+        await answered.wait()
+
+    async def be_refused() -> None:
+        with pytest.raises(UnauthenticatedError, match="revoked"):
+            await bench.identify(secret)
+
+    bench.confirm.side_effect = confirm
+    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        early = tasks.create_task(bench.identify(secret))
+        first = await rounds.get()
+        clocks.ahead_s = 1
+        tasks.create_task(be_refused())
+        second = await rounds.get()  # it does not wait for the first
+        first.set()
+        assert (await early).name == "root"
+        bench.table.remove(RemoveToken("id-root"))
+        bench.confirm.side_effect = None
+        second.set()
+
+
 async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.add("root")
