@@ -55,6 +55,8 @@ T = TypeVar("T")
 _INBOX_LENGTH_MAX: Final = 20_000
 #: After applying entries for this long, let the event loop run heartbeats and other calls.
 _APPLY_SLICE_S: Final = 0.01
+#: The same while they keep the loop busy.
+_APPLY_SLICE_MAX_S: Final = 0.2
 #: Time between two attempts to write the log while the disk is full.
 _DISK_FULL_RETRY_S: Final = 0.5
 
@@ -508,9 +510,11 @@ class Driver:
             if is_leader and not self._own_term_index and entry.term == self._core.term:
                 self._own_term_index = entry.index
             self._proposals.complete(entry, result)
-            if time.perf_counter() > slice_end:
+            if (paused_s := time.perf_counter()) > slice_end:
                 await asyncio.sleep(0)
-                slice_end = time.perf_counter() + _APPLY_SLICE_S
+                # Take as long as the calls took, or a busy member would fall ever further behind.
+                now_s = time.perf_counter()
+                slice_end = now_s + min(max(now_s - paused_s, _APPLY_SLICE_S), _APPLY_SLICE_MAX_S)
         led = self.is_ready_leader
         self._core.applied(committed[-1].index)
         if self.is_ready_leader != led:

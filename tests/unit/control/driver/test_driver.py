@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -216,6 +217,33 @@ async def test_the_core_gets_input_while_many_entries_are_applied(tmp_path: Path
         large = with_env(60_000)
         await node.batcher.submit_all([(create(f"s{n}", for_agent=large), 1) for n in range(20)])
     assert max(Counter(applied).values()) <= 5
+
+
+async def test_entries_get_as_much_time_as_the_calls_of_a_busy_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each entry takes 11 ms, and each iteration of the event loop 100 ms."""
+    node = Node(tmp_path / "n1")
+    async with node.running():
+        await node.until_leader()
+        for number in range(40):
+            await node.batcher.submit(create(f"s{number}"))
+    spent_s = Counter[str]()
+    clock = mock.Mock(monotonic=time.monotonic, perf_counter=spent_s.total)
+    monkeypatch.setattr("prism_control.driver.driver.time", clock)
+    node = Node(tmp_path / "n1")
+    calls_s = list[float]()
+
+    def apply(_: object) -> None:
+        spent_s["entries"] += 0.011
+        calls_s.append(spent_s["calls"])
+
+    node.replica.listener = apply
+    async with node.running():
+        while len(calls_s) < 40:
+            spent_s["calls"] += 0.1
+            await asyncio.sleep(0)
+    assert len(set(calls_s)) <= 8
 
 
 # ── Disk errors ──────────────────────────────────────────────────────────────────────────────────
