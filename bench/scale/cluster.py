@@ -177,7 +177,9 @@ class Churn:
             deleted = self.deleted
             refused = self.refused
             with contextlib.suppress(psutil.NoSuchProcess):  # the leader was killed just now
-                figures |= await asyncio.to_thread(read_cluster, self.target, usage)
+                found = await asyncio.to_thread(read_cluster, self.target, usage)
+                # A leader that has just changed lacks some metrics.
+                figures |= {name: each for name, each in found.items() if not math.isnan(each)}
             self.samples.append(figures)
             results.add(figures)
 
