@@ -24,7 +24,7 @@ from prism_contract.errors import (
 )
 from prism_contract.rpc import tls
 from prism_contract.rpc.chunks import with_chunks
-from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
+from prism_contract.rpc.status import DETAILS_KEY, code_from_number, code_of, to_status
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller, loop_turns, tracing
 from prism_daemon_base.audit import AuditLog, AuditRecord
@@ -398,7 +398,7 @@ def _as_prism_error(error: BaseException) -> PrismError | None:
 def _code_of_failure(error: BaseException, context: ServerCall) -> grpc.StatusCode:
     expected = _as_prism_error(error)
     if expected is not None:
-        return code_from_number(to_status(expected).code)
+        return code_of(expected)
     if is_end_of_call(error) or isinstance(error, grpc.aio.AbortError):
         # The call has a status if the server has ended it, for example at its deadline.
         code: grpc.StatusCode | None = context.code()

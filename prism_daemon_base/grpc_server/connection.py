@@ -16,6 +16,7 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.trust import AUTHORITY_REQUEST
 from prism_daemon_base.grpc_server import first_call, headers
 from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_starter import CallStarter
 from prism_daemon_base.grpc_server.deadlines import Deadlines
 from prism_daemon_base.grpc_server.http2.connection import (
     STORED_BYTES_MAX,
@@ -285,6 +286,7 @@ class ClientConnection(PreAuthProtocol):
         #: The task that accepts the connection and does the TLS handshake.
         self.opening: asyncio.Task[None] | None = None
         self._calls: dict[int, IncomingCall] = {}
+        self._starter = CallStarter(self._start_handler)
         self._accepted_s = self._loop.time()
         #: Whether the client was asked to make its next calls over another connection.
         self._is_draining = False
@@ -439,6 +441,7 @@ class ClientConnection(PreAuthProtocol):
         """
         if not self.stopped.done():
             self.stopped.set_result(None)
+            self._starter.start_all()  # a server that stops waits only for tasks
             self._http2.stop()
             # Flush immediately, so that the client learns which call was the last one accepted.
             self._flush()
@@ -449,6 +452,7 @@ class ClientConnection(PreAuthProtocol):
         calls = self._calls
         is_acked = False
         events = self._http2.events()
+        self._starter.begin_turn()
         # The headers of a cancelled call count towards no limit, so they must not be kept.
         closed = {it[1] for it in events if it[0] == EventType.CLOSED} if self.is_anonymous else ()
         for kind, stream_id, value, data in events:
@@ -508,17 +512,20 @@ class ClientConnection(PreAuthProtocol):
     def _start_call(
         self, stream_id: int, request: headers.Request, deadline_s: float | None
     ) -> IncomingCall:
-        server = self._server
         call = self._make_call(stream_id, request, deadline_s)
+        self._starter.add(call)
+        if deadline_s is not None:
+            call.deadline = self._server.deadlines.add(deadline_s, call.fail_deadline)
+        return call
+
+    def _start_handler(self, call: ServerCall) -> None:
+        server = self._server
         # The task starts after all events were handled, so the request has normally arrived by
         # then.
         work = call.serve(server.handlers, is_metered=server.is_metered)
         call.task = task = self._loop.create_task(work, name="gRPC call")
         server.tasks.add(task)
         task.add_done_callback(server.tasks.discard)
-        if deadline_s is not None:
-            call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
-        return call
 
     # ── Output of calls ──
 

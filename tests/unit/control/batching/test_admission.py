@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import OverloadedError
 from prism_control.batching.admission import AdmissionControl
+from prism_daemon_base.grpc_server.call_starter import STARTS_PER_TURN
 from tests.rigs.leader import CALL, Leader
 from tests.unit.control.sessions import Agent, Control, joined, register
 
@@ -141,7 +142,7 @@ async def test_a_burst_waits_without_refusals(monkeypatch: pytest.MonkeyPatch) -
 async def test_an_overload_is_refused_and_the_rest_is_served(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In each iteration of 0.1 s, a hundred creates of one project arrive, and one of another."""
+    """In each iteration of 0.1 s, a connection starts all it may, and another project one."""
     admission = AdmissionControl()
     clock = Clock(monkeypatch)
     outcomes = Counter[str]()
@@ -161,20 +162,45 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
         waits_s.append(clock.now_s - began_s)
 
     async with asyncio.TaskGroup() as tasks:
-        for iteration in range(100):
-            if iteration == 70:  # the burst is over
+        for iteration in range(130):
+            if iteration == 100:  # the burst is over
                 outcomes.clear()
                 waits_s.clear()
-            for project in ("loud",) * 100 + ("quiet",):
+            for project in ("loud",) * STARTS_PER_TURN + ("quiet",):
                 tasks.create_task(create(project))
             await asyncio.sleep(0)
             clock.now_s += 0.1
         assert outcomes["loud"] + outcomes["quiet"] > 30 * 9, "refusals take nobody's turn"
-        assert outcomes["loud refused"] > 2500
+        assert outcomes["loud refused"] > 30 * (STARTS_PER_TURN - 15)
         assert not outcomes["quiet refused"]
         assert max(waits_s) < 1
     assert min(retries_s) > start_s + 5.4
     assert len(set(retries_s)) == len(retries_s), "they come back one after the other"
+
+
+async def test_creates_are_served_although_refusals_cannot_keep_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    admission = AdmissionControl()
+    clock = Clock(monkeypatch)
+    is_refused = Counter[bool]()
+
+    async def create() -> None:
+        try:
+            await admission.admit_creates(1, "", "client")
+            is_refused[False] += 1
+        except OverloadedError:
+            is_refused[True] += 1
+
+    creates = asyncio.gather(*(create() for _ in range(3000)))
+    await asyncio.sleep(0)
+    clock.now_s += 10
+    for _ in range(10):
+        await asyncio.sleep(0)
+    in_ten_turns = is_refused.copy()
+    await creates
+    assert in_ten_turns[False] >= 80
+    assert 1000 <= in_ten_turns[True] <= 1500, "more refusals would make the iterations long"
 
 
 async def test_a_burst_that_begins_with_deletes_waits_without_refusals(

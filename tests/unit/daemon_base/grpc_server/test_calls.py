@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -17,10 +18,12 @@ from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.channels import open_channel
 from prism_daemon_base.grpc_server import connection as connections
 from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_starter import STARTS_PER_TURN
 from prism_daemon_base.grpc_server.headers import Request
 from prism_daemon_base.grpc_server.large_messages import LargeMessages
 from prism_daemon_base.grpc_server.server import RpcServer
 from tests.rigs.rpc_servers import add_functions, failure, serving
+from tests.rigs.waiting import until
 from tests.unit.daemon_base.grpc_server import http2_client as client
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -262,6 +265,40 @@ async def test_client_connects_again_after_some_time_and_its_calls_go_on(
         await stream.write(b"a")
         assert await stream.read() == b"a!"
     stream.cancel()
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_flood_of_calls_starts_in_turns_and_in_order(stops: bool) -> None:
+    """The last call is cancelled before its turn."""
+    turn = 0
+    started: dict[int, int] = {}
+
+    async def echo(request: bytes, context: ServerCall) -> bytes:
+        context.admit_client()
+        started[int(request)] = turn
+        return request
+
+    def calls(numbers: range) -> bytes:
+        return b"".join(
+            client.request(each) + client.message(each, b"%d" % each, is_last=True)
+            for each in numbers
+        )
+
+    flood = range(3, 1203, 2)
+    async with serving(add_functions, {"unary_unary": [echo]}) as server, asyncio.timeout(20):
+        _, writer = await asyncio.open_connection("127.0.0.1", server.address.port)
+        writer.write(client.BEGINNING + calls(range(1, 2)))
+        await until(lambda: started)
+        started.clear()
+        writer.write(calls(flood) + client.frame(client.RST_STREAM, 0, flood[-1], bytes(4)))
+        while len(started) < (1 if stops else len(flood) - 1):
+            turn += 1
+            await asyncio.sleep(0)
+        if not stops:
+            assert max(Counter(started.values()).values()) <= 2 * STARTS_PER_TURN
+        await server.stop(20)
+        writer.close()
+    assert list(started) == list(flood[:-1])
 
 
 async def test_call_that_does_not_end_is_cancelled_when_the_server_stops(bench: Bench) -> None:
