@@ -29,7 +29,7 @@ class Notifier:
         self._waiters: set[asyncio.Future[None]] = set()
         #: The waiters of `wait_batched`: not yet notified, and notified but waiting for their
         #: batch.
-        self._batched: set[asyncio.Future[None]] = set()
+        self._batched: dict[asyncio.Future[None], None] = {}
         self._due: deque[asyncio.Future[None]] = deque()
 
     def notify(self) -> None:
@@ -63,13 +63,13 @@ class Notifier:
             self._waiters.discard(waiter)
 
     async def wait_batched(self) -> None:
-        """Like `wait`, but tasks are woken in batches. Use it where thousands may wait."""
+        """Like `wait`, but tasks are woken in batches, and in order. Thousands may wait."""
         waiter = asyncio.get_running_loop().create_future()
-        self._batched.add(waiter)
+        self._batched[waiter] = None
         try:
             await waiter
         finally:
-            self._batched.discard(waiter)
+            self._batched.pop(waiter, None)
 
 
 class NextChange:

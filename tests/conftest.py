@@ -71,12 +71,14 @@ class _EarlyFailures:
         self._config = config
 
     @pytest.hookimpl(trylast=True)
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
         terminal = self._config.pluginmanager.get_plugin("terminalreporter")
         if report.failed and terminal:
             crash = getattr(report.longrepr, "reprcrash", None)
             cause = (crash.message if crash else report.longreprtext).partition("\n")[0]
             terminal.write(f"\nfailed: {report.nodeid}: {cause[:200]}\n", flush=True)
+
+    pytest_collectreport = pytest_runtest_logreport
 
 
 def pytest_configure(config: pytest.Config) -> None:

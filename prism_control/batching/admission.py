@@ -35,9 +35,11 @@ _GROUPED_COST: Final = 40
 _DELETES_PER_CREATE: Final = 10
 #: The cost of each sandbox in a registration, or in the list of assignments that answers it.
 _LISTED_COST: Final = 10
-#: The total cost of the calls that are refused in one iteration: 150 single ones, or about 800 in
-#: groups. At the end of a burst, thousands can be due at once, and each takes 0.3 ms.
-_REFUSED_COST_MAX: Final = 31_500
+#: Maximum refusals in one iteration. At the end of a burst, thousands can be due at once, and each
+#: takes 0.3 ms.
+_REFUSALS_MAX: Final = 150
+#: So many calls in a group are refused in the time of a single one.
+_GROUPED_PER_REFUSAL: Final = _CALL_COST // _GROUPED_COST
 #: A control node is overloaded if its queue of creates has not been empty for this long. A burst of
 #: 10,000 calls takes less time.
 _BURST_S: Final = 5.0
@@ -58,6 +60,7 @@ class _Waiter(NamedTuple):
     cost: int
     #: Loop time after which an overloaded control node refuses it.
     late_s: float
+    calls: int
 
 
 class AdmissionControl:
@@ -100,7 +103,7 @@ class AdmissionControl:
     async def admit_group(self, calls: int, project: str, client: str) -> None:
         """Like `admit_creates`, for a group of calls that each create one sandbox."""
         cost = _CALL_COST + calls * _GROUPED_COST
-        if not await self._wait(self._clients, cost, project, client, _WAIT_MAX_S):
+        if not await self._wait(self._clients, cost, project, client, _WAIT_MAX_S, calls):
             raise self._refusal(calls)
 
     async def admit_deletes(self, count: int, project: str, client: str) -> None:
@@ -123,6 +126,7 @@ class AdmissionControl:
         project: str = "",
         client: str = "",
         wait_max_s: float = math.inf,
+        calls: int = 1,
     ) -> bool:
         loop = asyncio.get_running_loop()
         if not self._clients:
@@ -132,7 +136,7 @@ class AdmissionControl:
         if self._spent < _TURN_COST:
             self._spent += cost
             return True
-        waiter = _Waiter(loop.create_future(), cost, loop.time() + wait_max_s)
+        waiter = _Waiter(loop.create_future(), cost, loop.time() + wait_max_s, calls)
         queue.push(project, client, [(waiter, cost)])
         return await waiter.turn
 
@@ -140,7 +144,7 @@ class AdmissionControl:
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._spent = max(self._spent - _TURN_COST, 0)
-        refused_cost = 0
+        refusals = 0
         while self._spent < _TURN_COST and (
             queue := self._registrations or self._assignments or self._clients
         ):
@@ -149,10 +153,10 @@ class AdmissionControl:
                 continue
             is_late = now_s > waiter.late_s and now_s > self._empty_s + _BURST_S
             # If refusals cannot keep up, late calls are served, because otherwise none would be.
-            is_refused = is_late and refused_cost < _REFUSED_COST_MAX
+            is_refused = is_late and refusals < _REFUSALS_MAX
             waiter.turn.set_result(not is_refused)
             if is_refused:
-                refused_cost += waiter.cost
+                refusals += 1 + waiter.calls // _GROUPED_PER_REFUSAL
             else:
                 self._spent += waiter.cost
         if self._spent:

@@ -107,6 +107,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: Whether the client has cancelled the call, or its connection was lost.
         self.is_closed = False
         self.task: asyncio.Task[None] | None = None
+        #: Where it waits for `CallStarter`.
+        self.queue: dict[ServerCall, None] | None = None
         #: Transforms each encoded response before it is sent; None means that responses are sent
         #: unchanged.
         self.edit_response: Callable[[bytes], bytes] | None = None
@@ -240,6 +242,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     def close(self) -> None:
         """Cancel the handler: the client does not wait for the call any more."""
         self.is_closed = True
+        self._leave_queue()
         self._wake_waiters()
         if self._counted_bytes:
             self._discard_messages()
@@ -303,6 +306,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if self.is_done:
             return
         self.is_done = True
+        self._leave_queue()
         self._code = code
         self._details = details
         trailers = headers.OK if code is grpc.StatusCode.OK else headers.status(code, details)
@@ -312,6 +316,11 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             self._discard_messages()
         for callback in self._callbacks:
             callback(self)
+
+    def _leave_queue(self) -> None:
+        if self.queue is not None:
+            del self.queue[self]
+            self.queue = None
 
     def _wake_waiters(self) -> None:
         """Wake any other tasks that wait to read or write, because the call has ended."""

@@ -1,23 +1,26 @@
-"""Starts the handlers of a connection's calls, a few in each iteration of the event loop.
+"""Starts the handlers of a server's calls, a limited number in each iteration of the event loop.
 
-One read can bring thousands of calls. Even refusing them all takes a second, and more arrive
+One iteration can bring thousands of calls. Even refusing them all takes a second, and more arrive
 meanwhile. So without a bound, each iteration would be longer than the last, until Raft misses its
-heartbeats. A call that waits here costs little, and its deadline and limits apply as usual.
+heartbeats. A call that waits here costs little. It has its deadline, and counts towards the limits
+of its connection. `CallGuard` sees it only when it starts.
 """
 
 import asyncio
-from collections import deque
+import contextvars
+import math
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
 from prism_daemon_base.grpc_server.call import ServerCall
 
 #: Several times as many as a control node admits, so that refusals can keep up with an overload.
-STARTS_PER_TURN: Final = 64
+STARTS_PER_TURN: Final = 100
 
 
 class CallStarter:
-    """Starts calls in the order of their arrival.
+    """Starts the calls of each peer in order. Peers take turns, so a flood delays no agent.
 
     Args:
         start: Starts the handler of a call.
@@ -25,36 +28,41 @@ class CallStarter:
 
     def __init__(self, start: Callable[[ServerCall], None]) -> None:
         self._start = start
+        self._started_max: float = STARTS_PER_TURN
+        #: Calls that have started in this turn. Invariant: if any, `_next_turn` is scheduled.
         self._started = 0
-        #: Invariant: `_next_turn` is scheduled if a call waits.
-        self._waiting: deque[ServerCall] = deque()
-
-    def begin_turn(self) -> None:
-        """Note that the next calls come from a new read."""
-        self._started = 0
+        #: The calls that wait, by peer. A call that ends removes itself.
+        self._queues: OrderedDict[str, OrderedDict[ServerCall, None]] = OrderedDict()
 
     def add(self, call: ServerCall) -> None:
         """Start a call now, or when its turn comes."""
-        if not self._waiting:
-            if self._started < STARTS_PER_TURN:
-                self._started += 1
-                self._start(call)
-                return
-            asyncio.get_running_loop().call_soon(self._next_turn)
-        self._waiting.append(call)
+        if self._started < self._started_max:
+            self._count_and_start(call)
+        else:
+            call.queue = queue = self._queues.setdefault(call.peer(), OrderedDict())
+            queue[call] = None
 
-    def start_all(self) -> None:
-        """Start all calls that wait."""
-        self._start_waiting(len(self._waiting))
+    def lift_limit(self) -> None:
+        """Start all calls now, and later ones at once."""
+        self._started_max = math.inf
+        self._start_waiting()
+
+    def _count_and_start(self, call: ServerCall) -> None:
+        if not self._started:
+            asyncio.get_running_loop().call_soon(self._next_turn, context=contextvars.Context())
+        self._started += 1
+        self._start(call)
 
     def _next_turn(self) -> None:
-        self._start_waiting(STARTS_PER_TURN)
-        if self._waiting:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+        self._started = 0
+        self._start_waiting()
 
-    def _start_waiting(self, count: int) -> None:
-        while count and self._waiting:
-            call = self._waiting.popleft()
-            if not (call.is_done or call.is_closed):
-                self._start(call)
-                count -= 1
+    def _start_waiting(self) -> None:
+        while self._queues and self._started < self._started_max:
+            peer, queue = self._queues.popitem(last=False)
+            if queue:
+                call, _ = queue.popitem(last=False)
+                call.queue = None
+                self._count_and_start(call)
+            if queue:
+                self._queues[peer] = queue

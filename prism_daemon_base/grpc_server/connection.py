@@ -5,7 +5,7 @@ import logging
 import random
 import socket
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
@@ -32,7 +32,8 @@ from prism_daemon_base.notifier import wake
 logger = logging.getLogger(__name__)
 
 #: HTTP/2's limit of concurrent streams for one client. A client that reaches this limit would wait
-#: silently. So the limit of `CallLimiter` is lower, and gives the client an error.
+#: silently. So the limit of `CallLimiter` is lower, and gives the client an error, unless its calls
+#: arrive faster than `CallStarter` starts them.
 _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
 #: Calls of all clients, including calls that will be refused. The closer the total is to this
 #: limit, the fewer calls one connection may have. Authorized clients reach the limits of
@@ -160,9 +161,22 @@ class Clients:
         self.is_metered = False
         self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
+        self.starter = CallStarter(self._start_handler)
         self.deadlines = Deadlines()
         self._header_cache: dict[bytes, headers.Request] = {}
         self._keepalive: asyncio.TimerHandle | None = None
+
+    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task for which the server waits when it stops."""
+        task = asyncio.get_running_loop().create_task(work, name="gRPC call")
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+    def _start_handler(self, call: ServerCall) -> None:
+        # The task starts after all events were handled, so the request has normally arrived by
+        # then.
+        call.task = self.start_task(call.serve(self.handlers, is_metered=self.is_metered))
 
     def check_connections(self) -> None:
         """From now on, close connections whose client no longer responds to pings."""
@@ -237,6 +251,7 @@ class Clients:
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, cancel those that still run after `grace_s`, and disconnect."""
+        self.starter.lift_limit()  # only calls with a task are waited for
         await self.drain()
         loop = asyncio.get_running_loop()
         end_s = loop.time() + grace_s
@@ -286,7 +301,6 @@ class ClientConnection(PreAuthProtocol):
         #: The task that accepts the connection and does the TLS handshake.
         self.opening: asyncio.Task[None] | None = None
         self._calls: dict[int, IncomingCall] = {}
-        self._starter = CallStarter(self._start_handler)
         self._accepted_s = self._loop.time()
         #: Whether the client was asked to make its next calls over another connection.
         self._is_draining = False
@@ -441,7 +455,6 @@ class ClientConnection(PreAuthProtocol):
         """
         if not self.stopped.done():
             self.stopped.set_result(None)
-            self._starter.start_all()  # a server that stops waits only for tasks
             self._http2.stop()
             # Flush immediately, so that the client learns which call was the last one accepted.
             self._flush()
@@ -452,7 +465,6 @@ class ClientConnection(PreAuthProtocol):
         calls = self._calls
         is_acked = False
         events = self._http2.events()
-        self._starter.begin_turn()
         # The headers of a cancelled call count towards no limit, so they must not be kept.
         closed = {it[1] for it in events if it[0] == EventType.CLOSED} if self.is_anonymous else ()
         for kind, stream_id, value, data in events:
@@ -512,20 +524,12 @@ class ClientConnection(PreAuthProtocol):
     def _start_call(
         self, stream_id: int, request: headers.Request, deadline_s: float | None
     ) -> IncomingCall:
-        call = self._make_call(stream_id, request, deadline_s)
-        self._starter.add(call)
-        if deadline_s is not None:
-            call.deadline = self._server.deadlines.add(deadline_s, call.fail_deadline)
-        return call
-
-    def _start_handler(self, call: ServerCall) -> None:
         server = self._server
-        # The task starts after all events were handled, so the request has normally arrived by
-        # then.
-        work = call.serve(server.handlers, is_metered=server.is_metered)
-        call.task = task = self._loop.create_task(work, name="gRPC call")
-        server.tasks.add(task)
-        task.add_done_callback(server.tasks.discard)
+        call = self._make_call(stream_id, request, deadline_s)
+        server.starter.add(call)
+        if deadline_s is not None:
+            call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
+        return call
 
     # ── Output of calls ──
 

@@ -12,6 +12,7 @@ had a token stays closed after its last one is removed, so that no mistake opens
 import asyncio
 import contextlib
 import functools
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
@@ -199,13 +200,15 @@ class Authority:
             self._watch(proof, context)
         return caller
 
-    def identify_group(self, method: str, credentials: Metadata) -> GroupIdentity | None:
+    def identify_group(
+        self, method: str, credentials: Metadata, arrived_s: float
+    ) -> GroupIdentity | None:
         """Return what `identify` would for all calls with some credentials, if it is certain now.
 
         None means that each call must be checked by itself. No call may be of the local socket.
         """
         table = self._table()
-        if table is None or self._needs_confirmation(table):
+        if table is None or self._needs_confirmation(table, arrived_s):
             return None
         authorization, project = _credentials_in(credentials)
         if not self._needs_tokens(table):
@@ -220,18 +223,25 @@ class Authority:
             return None
         return GroupIdentity(proof.caller, functools.partial(self._watch, proof))
 
-    def updating(self) -> asyncio.Task[None] | None:
+    def updating(self, arrived_s: float) -> asyncio.Task[None] | None:
         """Return a confirmation of the tokens if calls must wait for one. It may fail."""
         table = self._table()
         return (
             self._start_confirming()
-            if table is not None and self._needs_confirmation(table)
+            if table is not None and self._needs_confirmation(table, arrived_s)
             else None
         )
 
-    def _needs_confirmation(self, table: TokenTable) -> bool:
-        is_stale = time.monotonic() - self._confirmed_s > TRUST_S
-        return is_stale and (table.required or not self._is_open)
+    def _needs_confirmation(self, table: TokenTable, arrived_s: float = math.inf) -> bool:
+        return not self._is_confirmed(arrived_s) and (table.required or not self._is_open)
+
+    def _is_confirmed(self, arrived_s: float = math.inf, trust_s: float = TRUST_S) -> bool:
+        """Return whether the copy may be used for a call that has arrived at a monotonic time.
+
+        A confirmation that began after its arrival is enough, even if it took longer than the copy
+        is trusted. Otherwise a busy or distant leader would count as none.
+        """
+        return self._confirmed_s >= min(arrived_s, time.monotonic() - trust_s)
 
     def _watch(self, proof: _Proof, call: ServerCall) -> None:
         self._calls[call] = proof
@@ -261,7 +271,7 @@ class Authority:
         """Check that the node in an agent's certificate was not removed."""
         admission = certified_admission(context)
         for name in certified_nodes(context):
-            if time.monotonic() - self._confirmed_s > TRUST_S:
+            if not self._is_confirmed():
                 await self._wait_confirmed()
             if not self._admits(name, admission):
                 # The node may have joined a moment ago.
@@ -353,7 +363,7 @@ class Authority:
             if table is not None and table.required:
                 self._set_open(is_open=False)
                 # After a restart, the copy lacks the newest tokens until a leader confirms it.
-                if time.monotonic() - self._confirmed_s <= TRUST_S:
+                if self._is_confirmed():
                     self.last_uses.forget_removed(table)
                 self._end_calls(table)
             if not self._is_open:
@@ -423,17 +433,13 @@ class Authority:
     async def _wait_confirmed(self, trust_s: float = TRUST_S) -> TokenTable:
         """Return the tokens after a leader has confirmed them.
 
-        A confirmation that begins during the wait is enough, however long it takes. Otherwise a
-        busy or distant leader would count as none.
-
         Args:
-            trust_s: An earlier confirmation is enough too, if it is at most so old.
+            trust_s: A confirmation from before this call is enough if it is at most so old.
         """
         began_s = time.monotonic()
 
         def confirmed_table() -> TokenTable | None:
-            oldest_s = min(began_s, time.monotonic() - trust_s)
-            return self._table() if self._confirmed_s >= oldest_s else None
+            return self._table() if self._is_confirmed(began_s, trust_s) else None
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S):

@@ -8,7 +8,7 @@ anything unusual leaves its group, and goes on in a task of its own.
 import asyncio
 import contextvars
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -49,8 +49,9 @@ class GroupIdentity(NamedTuple):
     watch: Callable[[ServerCall], None]
 
 
-#: Takes a method and `_CREDENTIALS`. Returns None unless these alone allow the call, and at once.
-IdentifyGroup: TypeAlias = Callable[[str, Metadata], GroupIdentity | None]
+#: Takes a method, `_CREDENTIALS` and the monotonic time of the calls' arrival. Returns None unless
+#: these alone allow the call, and at once.
+IdentifyGroup: TypeAlias = Callable[[str, Metadata, float], GroupIdentity | None]
 
 
 class GroupMethod(NamedTuple):
@@ -144,7 +145,8 @@ class CallGroups:
     Attributes:
         methods: By "/package.Service/Method".
         identify: Checks the caller of a group.
-        updating: Returns work after which `identify` can decide again; None if it can now.
+        updating: Takes the time of arrival. Returns work after which `identify` can decide again;
+            None if it can now.
     """
 
     def __init__(
@@ -156,9 +158,10 @@ class CallGroups:
         route: Route | None,
     ) -> None:
         self.methods: dict[str, GroupMethod] = {}
-        self.identify: IdentifyGroup = lambda _method, _credentials: None
-        self.updating: Callable[[], asyncio.Future[None] | None] = lambda: None
-        self._clients = clients
+        self.identify: IdentifyGroup = lambda *_: None
+        self.updating: Callable[[float], asyncio.Future[None] | None] = lambda _: None
+        self.start_task = clients.start_task
+        self._starter = clients.starter
         self._metrics = metrics
         self._limiter = limiter
         self._audit = audit
@@ -177,27 +180,21 @@ class CallGroups:
             asyncio.get_running_loop().call_soon(self._start_arrived, context=contextvars.Context())
         self._arrived.append(call)
 
-    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task for which the server waits when it stops."""
-        task = asyncio.get_running_loop().create_task(work, name="gRPC call")
-        self._clients.tasks.add(task)
-        task.add_done_callback(self._clients.tasks.discard)
-        return task
-
     def _start_arrived(self) -> None:
         arrived = self._arrived
         self._arrived = []
-        self._start_when_updated(arrived, time.monotonic() + _UPDATE_WAIT_S)
+        self._start_when_updated(arrived, time.monotonic())
 
-    def _start_when_updated(self, arrived: list[ServerCall], end_s: float) -> None:
+    def _start_when_updated(self, arrived: list[ServerCall], arrived_s: float) -> None:
         grouped: list[ServerCall] = [it for it in arrived if isinstance(it, GroupedCall)]
-        if grouped and time.monotonic() < end_s and (update := self.updating()):
+        may_wait = grouped and time.monotonic() < arrived_s + _UPDATE_WAIT_S
+        if may_wait and (update := self.updating(arrived_s)):
             # Single calls would wait for it too. But their higher cost would delay the next update.
-            update.add_done_callback(lambda _: self._start_when_updated(grouped, end_s))
+            update.add_done_callback(lambda _: self._start_when_updated(grouped, arrived_s))
             arrived = [it for it in arrived if not isinstance(it, GroupedCall)]
-        self._start(arrived)
+        self._start(arrived, arrived_s)
 
-    def _start(self, arrived: list[ServerCall]) -> None:
+    def _start(self, arrived: list[ServerCall], arrived_s: float) -> None:
         identities: dict[tuple[str, Metadata], GroupIdentity | None] = {}
         groups: dict[tuple[str, Caller, str], list[GroupedCall]] = {}
         singles = []
@@ -209,7 +206,7 @@ class CallGroups:
                 method, metadata, *_ = call.request
                 key = method, tuple([pair for pair in metadata if pair[0] in _CREDENTIALS])
                 if key not in identities:
-                    identities[key] = self.identify(*key)
+                    identities[key] = self.identify(*key, arrived_s)
                 if (identity := identities[key]) and self._admit(call, identity, refusals):
                     if call.is_done:
                         continue
@@ -224,12 +221,9 @@ class CallGroups:
         for (method, who, _), calls in groups.items():
             for begin in range(0, len(calls), _GROUP_CALLS_MAX):
                 self.start_task(self._serve(method, who, calls[begin : begin + _GROUP_CALLS_MAX]))
-        clients = self._clients
         for call in singles:
             if not call.is_done:
-                call.task = self.start_task(
-                    call.serve(clients.handlers, is_metered=clients.is_metered)
-                )
+                self._starter.add(call)
 
     def _admit(
         self,

@@ -142,7 +142,7 @@ async def test_a_burst_waits_without_refusals(monkeypatch: pytest.MonkeyPatch) -
 async def test_an_overload_is_refused_and_the_rest_is_served(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In each iteration of 0.1 s, a connection starts all it may, and another project one."""
+    """In each iteration of 0.1 s, one project floods the server, and another makes one create."""
     admission = AdmissionControl()
     clock = Clock(monkeypatch)
     outcomes = Counter[str]()
@@ -162,8 +162,8 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
         waits_s.append(clock.now_s - began_s)
 
     async with asyncio.TaskGroup() as tasks:
-        for iteration in range(130):
-            if iteration == 100:  # the burst is over
+        for iteration in range(170):
+            if iteration == 140:  # the burst is over
                 outcomes.clear()
                 waits_s.clear()
             for project in ("loud",) * STARTS_PER_TURN + ("quiet",):
@@ -178,8 +178,9 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
     assert len(set(retries_s)) == len(retries_s), "they come back one after the other"
 
 
+@pytest.mark.parametrize(("count", "served_min"), [(1, 80), (100, 15)])
 async def test_creates_are_served_although_refusals_cannot_keep_up(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, count: int, served_min: int
 ) -> None:
     admission = AdmissionControl()
     clock = Clock(monkeypatch)
@@ -187,7 +188,7 @@ async def test_creates_are_served_although_refusals_cannot_keep_up(
 
     async def create() -> None:
         try:
-            await admission.admit_creates(1, "", "client")
+            await admission.admit_creates(count, "", "client")
             is_refused[False] += 1
         except OverloadedError:
             is_refused[True] += 1
@@ -199,7 +200,7 @@ async def test_creates_are_served_although_refusals_cannot_keep_up(
         await asyncio.sleep(0)
     in_ten_turns = is_refused.copy()
     await creates
-    assert in_ten_turns[False] >= 80
+    assert in_ten_turns[False] >= served_min
     assert 1000 <= in_ten_turns[True] <= 1500, "more refusals would make the iterations long"
 
 

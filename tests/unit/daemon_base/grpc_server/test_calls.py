@@ -18,7 +18,7 @@ from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.channels import open_channel
 from prism_daemon_base.grpc_server import connection as connections
 from prism_daemon_base.grpc_server.call import ServerCall
-from prism_daemon_base.grpc_server.call_starter import STARTS_PER_TURN
+from prism_daemon_base.grpc_server.call_starter import STARTS_PER_TURN, CallStarter
 from prism_daemon_base.grpc_server.headers import Request
 from prism_daemon_base.grpc_server.large_messages import LargeMessages
 from prism_daemon_base.grpc_server.server import RpcServer
@@ -267,8 +267,7 @@ async def test_client_connects_again_after_some_time_and_its_calls_go_on(
     stream.cancel()
 
 
-@pytest.mark.parametrize("stops", [False, True])
-async def test_a_flood_of_calls_starts_in_turns_and_in_order(stops: bool) -> None:
+async def test_a_flood_of_calls_starts_in_turns_and_in_order() -> None:
     """The last call is cancelled before its turn."""
     turn = 0
     started: dict[int, int] = {}
@@ -291,14 +290,30 @@ async def test_a_flood_of_calls_starts_in_turns_and_in_order(stops: bool) -> Non
         await until(lambda: started)
         started.clear()
         writer.write(calls(flood) + client.frame(client.RST_STREAM, 0, flood[-1], bytes(4)))
-        while len(started) < (1 if stops else len(flood) - 1):
+        while len(started) < len(flood) - 1:
             turn += 1
             await asyncio.sleep(0)
-        if not stops:
-            assert max(Counter(started.values()).values()) <= 2 * STARTS_PER_TURN
-        await server.stop(20)
         writer.close()
+    assert max(Counter(started.values()).values()) <= 2 * STARTS_PER_TURN
     assert list(started) == list(flood[:-1])
+
+
+async def test_peers_take_turns_and_ended_calls_leave_and_a_stop_starts_the_rest() -> None:
+    def call_of(peer: str) -> ServerCall:
+        return ServerCall(Mock(peer=peer), 1, Mock(), None, KIB, False)
+
+    started: list[ServerCall] = []
+    starter = CallStarter(started.append)
+    flood = [call_of("loud") for _ in range(5 * STARTS_PER_TURN)]
+    for each in (*flood, agent := call_of("agent")):
+        starter.add(each)
+    flood.pop().close()
+    flood.pop().fail_deadline()
+    await asyncio.sleep(0)
+    assert len(started) == 2 * STARTS_PER_TURN
+    assert started.pop(STARTS_PER_TURN + 1) is agent
+    starter.lift_limit()
+    assert started == flood
 
 
 async def test_call_that_does_not_end_is_cancelled_when_the_server_stops(bench: Bench) -> None:

@@ -328,11 +328,17 @@ async def test_a_leader_that_needs_over_a_second_counts_and_so_do_its_revocation
     assert (await bench.identify(kept)).name == "kept"
     with pytest.raises(UnauthenticatedError, match="revoked"):
         await bench.identify(revoked)
+    arrived_s = clocks.monotonic()
+    await bench.authority.updating(arrived_s)
+    assert bench.authority.updating(arrived_s) is None
+    assert bench.authority.identify_group(LIST, (tokens.to_metadata(kept),), arrived_s)
+    assert not bench.authority.identify_group(LIST, (tokens.to_metadata(kept),), arrived_s + 1)
 
 
 async def test_a_slow_confirmation_from_before_a_call_is_not_enough(
-    tmp_path: Path, clocks: Clocks
+    tmp_path: Path, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(clocks, "monotonic", lambda: clocks.ahead_s)
     bench = Bench(tmp_path)
     secret = bench.add("root")
     rounds = asyncio.Queue[asyncio.Event]()
