@@ -43,7 +43,8 @@ _GROUPED_PER_REFUSAL: Final = _CALL_COST // _GROUPED_COST
 #: A control node is overloaded if its queue of creates has not been empty for this long. A burst of
 #: 10,000 calls takes less time.
 _BURST_S: Final = 5.0
-#: An overloaded control node refuses the creates that have waited longer than this.
+#: An overloaded control node refuses the creates that have waited longer than this, as far as
+#: `_REFUSALS_MAX` allows.
 _WAIT_MAX_S: Final = 0.5
 #: The retry hints of refused calls are spread out at this interval. Otherwise refusing their
 #: retries would use up the time of the loop.

@@ -108,7 +108,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self.is_closed = False
         self.task: asyncio.Task[None] | None = None
         #: Where it waits for `CallStarter`.
-        self.queue: dict[ServerCall, None] | None = None
+        self.queue: dict[ServerCall, Any] | None = None
         #: Transforms each encoded response before it is sent; None means that responses are sent
         #: unchanged.
         self.edit_response: Callable[[bytes], bytes] | None = None

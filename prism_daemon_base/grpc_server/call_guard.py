@@ -62,7 +62,7 @@ class CallMetrics:
         self._children: dict[tuple[str, str, grpc.StatusCode], tuple[Counter, Histogram]] = {}
         self.handling = Histogram(
             "grpc_server_handling_seconds",
-            "Time from the arrival of a call to its end.",
+            "Time from the start of a call's handler to its end.",
             ("grpc_service", "grpc_method"),
             registry=registry,
         )

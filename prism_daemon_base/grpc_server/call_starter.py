@@ -11,47 +11,45 @@ import contextvars
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeAlias
 
 from prism_daemon_base.grpc_server.call import ServerCall
 
 #: Several times as many as a control node admits, so that refusals can keep up with an overload.
 STARTS_PER_TURN: Final = 100
 
+#: Starts the handler of a call.
+Start: TypeAlias = Callable[[ServerCall], None]
+
 
 class CallStarter:
-    """Starts the calls of each peer in order. Peers take turns, so a flood delays no agent.
+    """Starts the calls of each client in order. Clients take turns, so a flood delays no agent."""
 
-    Args:
-        start: Starts the handler of a call.
-    """
-
-    def __init__(self, start: Callable[[ServerCall], None]) -> None:
-        self._start = start
+    def __init__(self) -> None:
         self._started_max: float = STARTS_PER_TURN
         #: Calls that have started in this turn. Invariant: if any, `_next_turn` is scheduled.
         self._started = 0
-        #: The calls that wait, by peer. A call that ends removes itself.
-        self._queues: OrderedDict[str, OrderedDict[ServerCall, None]] = OrderedDict()
+        #: The calls that wait, by client. A call that ends removes itself.
+        self._queues: OrderedDict[str, OrderedDict[ServerCall, Start]] = OrderedDict()
 
-    def add(self, call: ServerCall) -> None:
+    def add(self, call: ServerCall, client: str, start: Start) -> None:
         """Start a call now, or when its turn comes."""
         if self._started < self._started_max:
-            self._count_and_start(call)
+            self._count_and_start(call, start)
         else:
-            call.queue = queue = self._queues.setdefault(call.peer(), OrderedDict())
-            queue[call] = None
+            call.queue = queue = self._queues.setdefault(client, OrderedDict())
+            queue[call] = start
 
     def lift_limit(self) -> None:
         """Start all calls now, and later ones at once."""
         self._started_max = math.inf
         self._start_waiting()
 
-    def _count_and_start(self, call: ServerCall) -> None:
+    def _count_and_start(self, call: ServerCall, start: Start) -> None:
         if not self._started:
             asyncio.get_running_loop().call_soon(self._next_turn, context=contextvars.Context())
         self._started += 1
-        self._start(call)
+        start(call)
 
     def _next_turn(self) -> None:
         self._started = 0
@@ -59,10 +57,10 @@ class CallStarter:
 
     def _start_waiting(self) -> None:
         while self._queues and self._started < self._started_max:
-            peer, queue = self._queues.popitem(last=False)
+            client, queue = self._queues.popitem(last=False)
             if queue:
-                call, _ = queue.popitem(last=False)
+                call, start = queue.popitem(last=False)
                 call.queue = None
-                self._count_and_start(call)
+                self._count_and_start(call, start)
             if queue:
-                self._queues[peer] = queue
+                self._queues[client] = queue

@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
 #: Calls of all clients, including calls that will be refused. The closer the total is to this
 #: limit, the fewer calls one connection may have. Authorized clients reach the limits of
-#: `CallLimiter` first.
+#: `CallLimiter` first, unless their calls wait for `CallStarter`.
 ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
 #: Maximum number of anonymous (not yet authenticated) clients, including clients in their TLS
 #: handshake. At the limit, a new client evicts the oldest. With TLS, each needs 60 KiB of memory.
@@ -161,7 +161,7 @@ class Clients:
         self.is_metered = False
         self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
-        self.starter = CallStarter(self._start_handler)
+        self.starter = CallStarter()
         self.deadlines = Deadlines()
         self._header_cache: dict[bytes, headers.Request] = {}
         self._keepalive: asyncio.TimerHandle | None = None
@@ -173,7 +173,8 @@ class Clients:
         task.add_done_callback(self.tasks.discard)
         return task
 
-    def _start_handler(self, call: ServerCall) -> None:
+    def start_handler(self, call: ServerCall) -> None:
+        """Start the task that serves a call. Only `starter` may call this."""
         # The task starts after all events were handled, so the request has normally arrived by
         # then.
         call.task = self.start_task(call.serve(self.handlers, is_metered=self.is_metered))
@@ -526,7 +527,7 @@ class ClientConnection(PreAuthProtocol):
     ) -> IncomingCall:
         server = self._server
         call = self._make_call(stream_id, request, deadline_s)
-        server.starter.add(call)
+        server.starter.add(call, self.peer, server.start_handler)
         if deadline_s is not None:
             call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
         return call

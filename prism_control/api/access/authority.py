@@ -59,8 +59,8 @@ from prism_daemon_base.grpc_server.relay.groups import GroupIdentity
 from prism_daemon_base.notifier import Notifier
 
 #: A control node trusts its replica of the tokens for this time after a leader has confirmed it. So
-#: a revoked token is refused everywhere after this time, also by a node without contact to a
-#: leader.
+#: calls that arrive this long after a revocation are refused everywhere, also by a node without
+#: contact to a leader.
 TRUST_S: Final = 0.9
 #: How often the replica of the tokens is confirmed in the background, so that calls do not have to
 #: wait for it.
@@ -235,13 +235,13 @@ class Authority:
     def _needs_confirmation(self, table: TokenTable, arrived_s: float = math.inf) -> bool:
         return not self._is_confirmed(arrived_s) and (table.required or not self._is_open)
 
-    def _is_confirmed(self, arrived_s: float = math.inf, trust_s: float = TRUST_S) -> bool:
+    def _is_confirmed(self, arrived_s: float = math.inf) -> bool:
         """Return whether the copy may be used for a call that has arrived at a monotonic time.
 
         A confirmation that began after its arrival is enough, even if it took longer than the copy
         is trusted. Otherwise a busy or distant leader would count as none.
         """
-        return self._confirmed_s >= min(arrived_s, time.monotonic() - trust_s)
+        return self._confirmed_s >= min(arrived_s, time.monotonic() - TRUST_S)
 
     def _watch(self, proof: _Proof, call: ServerCall) -> None:
         self._calls[call] = proof
@@ -428,18 +428,19 @@ class Authority:
         Raises:
             NoLeaderError: No leader has answered for some seconds.
         """
-        return await self._wait_confirmed(trust_s=0)
+        return await self._wait_confirmed(needs_new=True)
 
-    async def _wait_confirmed(self, trust_s: float = TRUST_S) -> TokenTable:
+    async def _wait_confirmed(self, *, needs_new: bool = False) -> TokenTable:
         """Return the tokens after a leader has confirmed them.
 
         Args:
-            trust_s: A confirmation from before this call is enough if it is at most so old.
+            needs_new: Even a recent confirmation from before this call is not enough.
         """
         began_s = time.monotonic()
 
         def confirmed_table() -> TokenTable | None:
-            return self._table() if self._is_confirmed(began_s, trust_s) else None
+            is_enough = self._confirmed_s >= began_s if needs_new else self._is_confirmed(began_s)
+            return self._table() if is_enough else None
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S):

@@ -112,8 +112,18 @@ class GroupedCall(ServerCall):
 
     def detach(self, work: Callable[[], Awaitable[bytes]] | None = None) -> None:
         """Go on in a task of its own: with `work`, or else from the start of the handler."""
-        if not self.is_done:
-            self.task = self.groups.start_task(self.groups.serve_alone(self, work))
+        if self.is_done:
+            return
+        clients = self.groups.clients
+        context = contextvars.copy_context()
+
+        def start(_: ServerCall) -> None:
+            self.task = context.run(clients.start_task, self.groups.serve_alone(self, work))
+
+        if work is None:
+            clients.starter.add(self, self.client, start)
+        else:
+            start(self)  # admission control has paced it
 
     def close(self) -> None:
         """End the call, because its client does not wait any more."""
@@ -160,8 +170,7 @@ class CallGroups:
         self.methods: dict[str, GroupMethod] = {}
         self.identify: IdentifyGroup = lambda *_: None
         self.updating: Callable[[float], asyncio.Future[None] | None] = lambda _: None
-        self.start_task = clients.start_task
-        self._starter = clients.starter
+        self.clients = clients
         self._metrics = metrics
         self._limiter = limiter
         self._audit = audit
@@ -218,12 +227,16 @@ class CallGroups:
                 call.add_message(call.data)
                 call.add_message(None)
             singles.append(call)
+        clients = self.clients
         for (method, who, _), calls in groups.items():
             for begin in range(0, len(calls), _GROUP_CALLS_MAX):
-                self.start_task(self._serve(method, who, calls[begin : begin + _GROUP_CALLS_MAX]))
+                group = calls[begin : begin + _GROUP_CALLS_MAX]
+                clients.start_task(self._serve(method, who, group))
         for call in singles:
             if not call.is_done:
-                self._starter.add(call)
+                claimed = caller.forwarded_client(call.request.invocation_metadata)
+                client = call_guard.client_of(call, claimed)
+                clients.starter.add(call, client, clients.start_handler)
 
     def _admit(
         self,

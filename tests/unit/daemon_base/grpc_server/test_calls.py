@@ -303,10 +303,10 @@ async def test_peers_take_turns_and_ended_calls_leave_and_a_stop_starts_the_rest
         return ServerCall(Mock(peer=peer), 1, Mock(), None, KIB, False)
 
     started: list[ServerCall] = []
-    starter = CallStarter(started.append)
+    starter = CallStarter()
     flood = [call_of("loud") for _ in range(5 * STARTS_PER_TURN)]
     for each in (*flood, agent := call_of("agent")):
-        starter.add(each)
+        starter.add(each, each.peer(), started.append)
     flood.pop().close()
     flood.pop().fail_deadline()
     await asyncio.sleep(0)

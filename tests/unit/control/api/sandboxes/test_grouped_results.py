@@ -1,6 +1,7 @@
 """A create or a delete in a group gets the same answer as from the ordinary handler."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from unittest.mock import AsyncMock, Mock
 
@@ -19,8 +20,10 @@ from prism_control.state.commands import Command
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.results import Result
 from prism_control.state.specs import ResourceAmounts
+from prism_daemon_base import caller
 from prism_daemon_base.caller import Caller
 from prism_daemon_base.grpc_server import headers
+from prism_daemon_base.grpc_server.call_starter import STARTS_PER_TURN
 from prism_daemon_base.grpc_server.relay import frames
 from prism_daemon_base.grpc_server.relay import groups as relay_groups
 from prism_daemon_base.grpc_server.relay.groups import GroupedCall, GroupIdentity
@@ -159,3 +162,25 @@ async def test_the_refusal_of_many_calls_is_encoded_once(
         leader.begin(pb.CreateSandboxRequest(name="web"), number)
     assert [await leader.reason() for _ in range(15)] == [reason] * 15
     assert encode.call_count == 1
+
+
+async def test_calls_that_leave_their_groups_start_in_turns(leader: GroupLeader) -> None:
+    """As all calls do on a follower."""
+    path = "/prism.sandbox.v1.SandboxService/CreateSandbox"
+    turn = 0
+    started = Counter[int]()
+
+    async def serve_one(*_: object) -> bytes:
+        assert caller.identity.get().name == "ci"
+        started[turn] += 1
+        return b""
+
+    leader.groups.identify = lambda *_: GroupIdentity(Caller("ci"), lambda _: None)
+    leader.groups.methods[path] = leader.groups.methods[path]._replace(serve_one=serve_one)
+    for number in range(6 * STARTS_PER_TURN):
+        leader.begin(pb.CreateSandboxRequest(wait_for_quota=True), number)
+    async with asyncio.timeout(20):
+        while started.total() < 6 * STARTS_PER_TURN:
+            turn += 1
+            await asyncio.sleep(0)
+    assert max(started.values()) <= 2 * STARTS_PER_TURN
