@@ -31,6 +31,8 @@ NODES_MAX = 20
 #: The capacity of each node. All nodes share this machine.
 SLOTS = 50
 TIMEOUT_S = 570.0
+#: Messages that are printed for each reason.
+_SHOWN_ERRORS = 5
 
 
 class GrowingTarget(LocalTarget):
@@ -89,6 +91,8 @@ def grow(target: Target, size: Size) -> Round:
                     await box.exec("true", check=True)
             except PrismError as error:
                 failed[error.reason] += 1
+                if failed[error.reason] <= _SHOWN_ERRORS:
+                    print(f"{error.reason}: {error}", flush=True)
 
     async def use_all() -> None:
         async with asyncio.TaskGroup() as group:
