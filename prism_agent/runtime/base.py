@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.image import Image
-from prism_agent.limits import FILL_TIMEOUT_S, START_TIMEOUT_S
+from prism_agent.limits import FILL_TIMEOUT_S, LAUNCH_TIMEOUT_S
 from prism_agent.linux.devices.cdi import Edits
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.storage.record import Record
@@ -59,7 +59,7 @@ class SandboxDisks:
     @property
     def start_timeout_s(self) -> float:
         """How long the start may take."""
-        return FILL_TIMEOUT_S if self.may_populate_mounts else START_TIMEOUT_S
+        return FILL_TIMEOUT_S if self.may_populate_mounts else LAUNCH_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)

@@ -475,7 +475,11 @@ def _await_launcher(pipe: int) -> None:
 
 
 async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
-    """Return the launcher's single message; empty if the launcher ends or times out."""
+    """Return the launcher's single message; empty if the launcher ends.
+
+    Raises:
+        StartError: The time is over.
+    """
     if (answer := pipe.read(4096)) is not None:
         return answer
     loop = asyncio.get_running_loop()
@@ -487,4 +491,9 @@ async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
                 await is_readable.wait()
     finally:
         loop.remove_reader(pipe)
-    return pipe.read(4096) or b""
+    if (answer := pipe.read(4096)) is None:
+        raise StartError(
+            f"the sandbox was not created within {timeout_s:g} s: its node is overloaded, or a "
+            "disk does not answer"
+        )
+    return answer

@@ -106,11 +106,16 @@ def test_a_sandbox_never_has_a_ready_disk_of_another_size(tmp_path: Path) -> Non
             os.close(each)
 
 
+@pytest.mark.parametrize("hangs", [False, True])
 async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hangs: bool
 ) -> None:
     """Otherwise it would start the sandbox after the kill, with ids that are free again."""
     launcher = Mock(first_id=0, has_ended=Mock(return_value=False))
+    held = []
+    if hangs:
+        launcher.launch = lambda _, descriptors: held.extend(map(os.dup, descriptors.all))
+        monkeypatch.setattr("prism_agent.runtime.base.LAUNCH_TIMEOUT_S", 0.01)
     resources = Mock(
         take_launcher=Mock(return_value=launcher),
         take_cgroup=Mock(return_value=""),
@@ -126,9 +131,11 @@ async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
     disks = SandboxDisks(MagicMock(), journal.directory("sb-1") / DISK)
     runtime = NamespaceRuntime(data, journal, MagicMock())
     assert (await runtime.probe(disks.image)).ready
-    with pytest.raises(StartError, match="was not created"):
+    with pytest.raises(StartError, match="within 0.01 s" if hangs else "was not created: "):
         await runtime.start(record, sandbox_pb2.SandboxSpec(), disks, NO_EDITS)
     await runtime.kill(record)
     journal.close()
     data.close()
+    for each in held:
+        os.close(each)
     launcher.kill.assert_called_once()
