@@ -57,10 +57,11 @@ class CallStarter:
 
     def _start_waiting(self) -> None:
         while self._queues and self._started < self._started_max:
-            client, queue = self._queues.popitem(last=False)
+            client = next(iter(self._queues))
+            queue = self._queues.pop(client)
             if queue:
-                call, start = queue.popitem(last=False)
+                call = next(iter(queue))
                 call.queue = None
-                self._count_and_start(call, start)
+                self._count_and_start(call, queue.pop(call))
             if queue:
                 self._queues[client] = queue

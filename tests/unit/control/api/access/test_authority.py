@@ -317,7 +317,8 @@ async def test_a_leader_that_needs_over_a_second_counts_and_so_do_its_revocation
     tmp_path: Path, clocks: Clocks
 ) -> None:
     bench = Bench(tmp_path)
-    kept, revoked = bench.add("kept"), bench.add("revoked")
+    kept = bench.add("kept")
+    revoked = bench.add("revoked")
 
     def confirm_slowly() -> None:
         clocks.ahead_s += 1.5
