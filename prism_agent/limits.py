@@ -63,7 +63,7 @@ FIND_PORTS_S: Final = 0.2
 #: Time from the start of a sandbox's first process until its supervisor answers.
 START_TIMEOUT_S: Final = 20.0
 #: Time until that process exists. On a busy machine, mounts can queue in the kernel for half a
-#: minute. It is shorter than the default wait of the SDK, so that the caller learns the cause.
+#: minute. The SDK waits 120 s by default.
 LAUNCH_TIMEOUT_S: Final = 90.0
 #: The launch timeout for a sandbox whose volumes or mounts are first filled from its image.
 FILL_TIMEOUT_S: Final = 620.0

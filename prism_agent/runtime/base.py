@@ -101,6 +101,8 @@ class Runtime(Protocol):
     notes: Mapping[Capability, str]
     #: Timeout of `probe`.
     probe_timeout_s: float = 30.0
+    #: After this time, a launch no longer counts for --max-starts, and a delete aborts it.
+    slow_launch_s: float = 20.0
 
     @property
     def memory_format(self) -> str:

@@ -127,6 +127,7 @@ class FakeRuntime:
     capabilities: frozenset[Capability] = frozenset({Capability.MEMORY, Capability.STEP_FILES})
     memory_format = "fake"
     probe_timeout_s = 30.0
+    slow_launch_s = 20.0
     notes: Mapping[Capability, str] = MappingProxyType({Capability.PROGRAMS: MESSAGE})
 
     async def probe(self, image: Image) -> Probe:

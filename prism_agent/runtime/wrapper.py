@@ -20,6 +20,7 @@ class RuntimeWrapper(Runtime):
         self.name = getattr(self, "name", inner.name)
         self.capabilities = getattr(self, "capabilities", inner.capabilities) & inner.capabilities
         self.probe_timeout_s = inner.probe_timeout_s
+        self.slow_launch_s = inner.slow_launch_s
         self.notes = {**inner.notes, **getattr(self, "notes", {})}
 
     @property

@@ -260,11 +260,7 @@ class StartHandler:
         disks = SandboxDisks(image, own, spec.volumes, files, mounts, mounted, may_resume=True)
         handle.failed_read = None
         with tracing.span("launch"):
-            async with (
-                self._while_filling_volumes(handle, runtime)
-                if disks.may_populate_mounts
-                else nullcontext()
-            ):
+            async with self._watch_launch(handle, runtime, fills=disks.may_populate_mounts):
                 guest = await runtime.start(record, spec, disks, devices)
         handle.has_processes = True
         handle.may_be_frozen = guest.memory is not None  # a save or a resume can leave it frozen
@@ -274,10 +270,10 @@ class StartHandler:
         return RunningSandbox(guest, image.config, devices)
 
     @asynccontextmanager
-    async def _while_filling_volumes(
-        self, handle: SandboxHandle, runtime: Runtime
+    async def _watch_launch(
+        self, handle: SandboxHandle, runtime: Runtime, *, fills: bool
     ) -> AsyncIterator[None]:
-        """Free the start slot if filling volumes is slow, and abort the launch on a delete."""
+        """If a launch is slow, free its start slot, and abort it on a delete."""
         state = self._state
         sandbox_id = handle.record.sandbox_id
         loop = asyncio.get_running_loop()
@@ -289,11 +285,13 @@ class StartHandler:
                 deadline.reschedule(0)
                 return
             timer = loop.call_later(limits.SLOW_START_S, check_launch)
-            with suppress(OSError):  # its cgroup does not exist yet
-                runtime.limit_cpu(handle.record, handle.spec)
+            if fills:
+                with suppress(OSError):  # its cgroup does not exist yet
+                    runtime.limit_cpu(handle.record, handle.spec)
             state.perform(state.reconciler.start_is_slow(sandbox_id))
 
-        timer = loop.call_later(limits.SLOW_START_S, check_launch)
+        slow_s = limits.SLOW_START_S if fills else runtime.slow_launch_s
+        timer = loop.call_later(slow_s, check_launch)
         try:
             async with asyncio.timeout(None) as deadline:
                 yield

@@ -134,6 +134,7 @@ class VmRuntime(CgroupRuntime):
         }
     )
     probe_timeout_s = sum(_BOOT_TIMEOUT_S.values()) + 30.0
+    slow_launch_s = sum(_BOOT_TIMEOUT_S.values())  # more boots at once would only be slower
 
     def __init__(
         self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None, settings: VmSettings

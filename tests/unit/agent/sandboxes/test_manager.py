@@ -1,5 +1,6 @@
 """Tests of SandboxManager with a runtime whose sandbox is one real process."""
 
+import asyncio
 import errno
 import subprocess
 from pathlib import Path
@@ -16,6 +17,7 @@ from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.fake import FakeRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
+from prism_agent.storage.record import Record
 from prism_contract.errors import StartupError
 from prism_daemon_base.capabilities import Capability
 from tests.rigs.waiting import until
@@ -124,6 +126,29 @@ async def test_a_timeout_while_volumes_are_filled_is_not_reported_as_a_delete(
         node.assign([SANDBOX])
         await node.wait_for(Phase.FAILED)
     assert "the volume does not answer" in node.reconciler.sandboxes[SANDBOX].message
+
+
+async def test_launches_that_hang_block_neither_other_starts_nor_a_delete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hanging = set()
+
+    async def hang(_runtime: object, record: Record, *_: object) -> None:
+        hanging.add(record.sandbox_id)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            hanging.remove(record.sandbox_id)
+
+    monkeypatch.setattr(FakeRuntime, "start", hang)
+    monkeypatch.setattr(FakeRuntime, "slow_launch_s", 0.01)
+    monkeypatch.setattr(limits, "SLOW_START_S", 0.01)
+    names = [f"sb-{number}" for number in range(3)]
+    async with Node(tmp_path, starts_max=1).running() as node:
+        node.assign(names)
+        await until(lambda: len(hanging) == len(names))
+        node.sandboxes.assign(2, [], complete=True)
+        await until(lambda: not hanging)
 
 
 async def test_a_restart_of_the_agent_does_not_make_a_sandbox_idle(
