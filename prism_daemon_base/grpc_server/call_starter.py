@@ -8,7 +8,6 @@ of its connection. `CallGuard` sees it only when it starts.
 
 import asyncio
 import contextvars
-import math
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, TypeAlias
@@ -26,7 +25,6 @@ class CallStarter:
     """Starts the calls of each client in order. Clients take turns, so a flood delays no agent."""
 
     def __init__(self) -> None:
-        self._started_max: float = STARTS_PER_TURN
         #: Calls that have started in this turn. Invariant: if any, `_next_turn` is scheduled.
         self._started = 0
         #: The calls that wait, by client. A call that ends removes itself.
@@ -34,16 +32,11 @@ class CallStarter:
 
     def add(self, call: ServerCall, client: str, start: Start) -> None:
         """Start a call now, or when its turn comes."""
-        if self._started < self._started_max:
+        if self._started < STARTS_PER_TURN:
             self._count_and_start(call, start)
         else:
             call.queue = queue = self._queues.setdefault(client, OrderedDict())
             queue[call] = start
-
-    def lift_limit(self) -> None:
-        """Start all calls now, and later ones at once."""
-        self._started_max = math.inf
-        self._start_waiting()
 
     def _count_and_start(self, call: ServerCall, start: Start) -> None:
         if not self._started:
@@ -53,10 +46,7 @@ class CallStarter:
 
     def _next_turn(self) -> None:
         self._started = 0
-        self._start_waiting()
-
-    def _start_waiting(self) -> None:
-        while self._queues and self._started < self._started_max:
+        while self._queues and self._started < STARTS_PER_TURN:
             client = next(iter(self._queues))
             queue = self._queues.pop(client)
             if queue:

@@ -252,11 +252,10 @@ class Clients:
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, cancel those that still run after `grace_s`, and disconnect."""
-        self.starter.lift_limit()  # only calls with a task are waited for
         await self.drain()
         loop = asyncio.get_running_loop()
         end_s = loop.time() + grace_s
-        # The task of a group of calls can start further tasks.
+        # A group of calls can start further tasks, and `starter` adds some in each iteration.
         while self.tasks:
             await asyncio.wait(self.tasks, timeout=max(end_s - loop.time(), 0))
             if loop.time() >= end_s:

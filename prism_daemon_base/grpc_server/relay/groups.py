@@ -339,5 +339,5 @@ def _refuse_rest(calls: Sequence[GroupedCall], error: BaseException) -> None:
     if not is_end_of_call(error):
         error = call_guard.error_for_client(error, calls[0].request.method.lstrip("/"))
     for call in calls:
-        if call.task is None:
+        if call.task is None and call.queue is None:
             call.refuse(error)

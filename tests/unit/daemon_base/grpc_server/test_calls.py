@@ -298,7 +298,7 @@ async def test_a_flood_of_calls_starts_in_turns_and_in_order() -> None:
     assert list(started) == list(flood[:-1])
 
 
-async def test_peers_take_turns_and_ended_calls_leave_and_a_stop_starts_the_rest() -> None:
+async def test_peers_take_turns_and_ended_calls_leave_the_queue() -> None:
     def call_of(peer: str) -> ServerCall:
         return ServerCall(Mock(peer=peer), 1, Mock(), None, KIB, False)
 
@@ -312,8 +312,21 @@ async def test_peers_take_turns_and_ended_calls_leave_and_a_stop_starts_the_rest
     await asyncio.sleep(0)
     assert len(started) == 2 * STARTS_PER_TURN
     assert started.pop(STARTS_PER_TURN + 1) is agent
-    starter.lift_limit()
+    for _ in range(5):
+        await asyncio.sleep(0)
     assert started == flood
+
+
+async def test_a_server_that_stops_serves_the_calls_that_wait_for_their_turn() -> None:
+    async def serve(*_: object, **_options: object) -> None:
+        served.append(True)
+
+    served: list[bool] = []
+    clients = connections.Clients((), KIB)
+    for _ in range(count := 10 * STARTS_PER_TURN):
+        clients.starter.add(Mock(serve=serve), "client", clients.start_handler)
+    await clients.stop(20)
+    assert len(served) == count
 
 
 async def test_call_that_does_not_end_is_cancelled_when_the_server_stops(bench: Bench) -> None:

@@ -164,8 +164,11 @@ async def test_the_refusal_of_many_calls_is_encoded_once(
     assert encode.call_count == 1
 
 
-async def test_calls_that_leave_their_groups_start_in_turns(leader: GroupLeader) -> None:
-    """As all calls do on a follower."""
+async def test_calls_that_leave_their_groups_start_in_turns(
+    leader: GroupLeader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As all calls do on a follower. The refusal of the rest of a group does not end them."""
+    monkeypatch.setattr(AdmissionControl, "admit_group", AsyncMock(side_effect=OVERLOADED))
     path = "/prism.sandbox.v1.SandboxService/CreateSandbox"
     turn = 0
     started = Counter[int]()
@@ -178,7 +181,8 @@ async def test_calls_that_leave_their_groups_start_in_turns(leader: GroupLeader)
     leader.groups.identify = lambda *_: GroupIdentity(Caller("ci"), lambda _: None)
     leader.groups.methods[path] = leader.groups.methods[path]._replace(serve_one=serve_one)
     for number in range(6 * STARTS_PER_TURN):
-        leader.begin(pb.CreateSandboxRequest(wait_for_quota=True), number)
+        leader.begin(pb.CreateSandboxRequest(wait_for_quota=True), 2 * number)
+        leader.begin(pb.CreateSandboxRequest(), 2 * number + 1)
     async with asyncio.timeout(20):
         while started.total() < 6 * STARTS_PER_TURN:
             turn += 1
