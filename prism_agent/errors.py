@@ -11,8 +11,10 @@ class BootEndedError(StartError):
     """A virtual machine has ended during its boot."""
 
 
-class BootTimeoutError(StartError):
-    """A virtual machine has not booted in time."""
+class StartTimeoutError(StartError):
+    """A runtime has not started a sandbox in time. Another attempt can succeed."""
+
+    reason = "START_TIMEOUT"
 
 
 def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:

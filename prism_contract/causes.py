@@ -7,7 +7,7 @@ explanation.
 from typing import Final, NamedTuple, TypeVar
 
 from prism_contract.errors import NodeUnreachableError, PrismError
-from prism_contract.reasons import CLUSTER_FAULTS, RECREATE, REPEAT, has_trait
+from prism_contract.reasons import CLUSTER_FAULTS, RECREATE, REPEAT, has_trait, row_of
 
 Error = TypeVar("Error", bound=PrismError)
 
@@ -47,6 +47,7 @@ KEEP_REPORT: Final = 999_999_998
 #: Metadata key of a retry: the milliseconds since the first attempt of its call (docs/adr/0251).
 RETRY_AGE: Final = "prism-retry-age-ms"
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
+_CAN_START_AGAIN: Final = frozenset({"STOPPED", "PAUSED", "SAVED"})
 #: The `retry_after_s` of an error for which repeating the call can help.
 _REPEAT_AFTER_S: Final = 1.0
 
@@ -82,7 +83,12 @@ class Condition(NamedTuple):
         restarts = is_stopping and has_trait(self.reason, "restarts")
         if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
-        return RECREATE if self.reason in CLUSTER_FAULTS else None
+        needs_new_sandbox = self._may_be_temporary and self.state not in _CAN_START_AGAIN
+        return RECREATE if needs_new_sandbox or self.reason in CLUSTER_FAULTS else None
+
+    @property
+    def _may_be_temporary(self) -> bool:
+        return row_of(self.reason).retry == REPEAT or has_trait(self.reason, "registry_down")
 
     @property
     def advice(self) -> str:
@@ -95,6 +101,9 @@ class Condition(NamedTuple):
             return f"{self.cause}: the cluster has caused this, so try again in a new sandbox"
         if self.cause == REQUESTED or self.state in _STARTING or self.state == "READY":
             return ""
+        if self._may_be_temporary:
+            step = "try again in a new sandbox" if self.retry else "start the sandbox again"
+            return f"{self.cause}: if this is temporary, {step}"
         return f"{self.cause}: trying again without a change does not help"
 
     def explain(self, error: Error) -> Error:

@@ -33,7 +33,7 @@ Trait = Literal[
     "no_object",  # the object of the cluster that a call names does not exist
     "no_file",  # there is nothing at a path
     "no_image",  # the registry does not have the image, or hides it
-    "registry_down",  # the node has already waited for the registry, so a pull is not repeated
+    "registry_down",  # the node has waited for the registry, so only a later start can succeed
     "import_resumes",  # another attempt continues the import of a data set
     "bad_snapshot",  # a sandbox that cannot start from a snapshot may still start from its image
     "no_listener",  # a node that runs commands refuses to listen on a port

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
-from prism_agent.errors import BootEndedError, BootTimeoutError, StartError
+from prism_agent.errors import BootEndedError, StartError, StartTimeoutError
 from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime, SandboxDisks
@@ -44,7 +44,8 @@ def _origin_of(error: Exception, stop_reason: str) -> str:
         return "sandbox"
     if isinstance(error, PrismError):
         return error.origin
-    return "cluster" if isinstance(error, BootEndedError | BootTimeoutError | OSError) else "caller"
+    is_of_cluster = isinstance(error, BootEndedError | StartTimeoutError | OSError)
+    return "cluster" if is_of_cluster else "caller"
 
 
 class StoppedFiles:

@@ -23,7 +23,8 @@ _SHORT_GRACE = "from prism_contract import limits; limits.DISCONNECT_GRACE_S = {
 _FAILS_ON_ONE_NODE = """
 import contextlib, os
 from prism_agent.api.step_snapshots import StepSnapshots
-from prism_agent.sandboxes.start import StartError, StartHandler
+from prism_agent.errors import StartTimeoutError
+from prism_agent.sandboxes.start import StartHandler
 from prism_contract.errors import DiskFullError
 async def fail(*arguments, original={method}, **options):
     with contextlib.suppress(FileExistsError, FileNotFoundError):
@@ -194,7 +195,7 @@ async def _raises_lease_expired(sandbox: AsyncSandbox, command: str) -> LeaseExp
 @pytest.mark.parametrize(
     ("method", "error"),
     [
-        ("StartHandler._launch", "StartError('the start has timed out')"),
+        ("StartHandler._launch", "StartTimeoutError('the start has timed out')"),
         ("StepSnapshots.make", "DiskFullError('the disk of the node is full')"),
     ],
     ids=["timeout", "full disk"],

@@ -26,6 +26,10 @@ from prism_control.state.report_handlers import NODE_FORGOT
         ("LOST", NODE_FORGOT, "recreate"),
         ("STOPPED", "OUT_OF_MEMORY", None),
         ("FAILED", "START_FAILED", None),
+        ("FAILED", "START_TIMEOUT", "recreate"),
+        ("FAILED", "REGISTRY_UNREACHABLE", "recreate"),
+        ("FAILED", "REGISTRY_BUSY", "recreate"),
+        ("FAILED", "IMAGE_NOT_FOUND", None),
         ("PENDING", "NO_SUITABLE_NODE", None),
     ],
 )
@@ -35,3 +39,11 @@ def test_a_client_learns_the_cause_and_what_helps(state: str, reason: str, retry
     assert error.cause == reason
     assert error.retry == retry
     assert (error.retry_after_s is not None) == (retry == "repeat")
+    assert ("does not help" in error.message) == (retry is None and state != "PENDING")
+
+
+@pytest.mark.parametrize("state", ["STOPPED", "SAVED"])
+def test_a_sandbox_with_files_is_not_given_up_after_a_slow_start(state: str):
+    condition = Condition("web", state, "START_TIMEOUT")
+    assert condition.retry is None
+    assert condition.advice.endswith("start the sandbox again")

@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.errors import StartError
+from prism_agent.errors import StartError, StartTimeoutError
 from prism_agent.guest.supervisor.output_store import MEMORY, memory_bytes
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import CgroupLimits, Cgroups
@@ -357,7 +357,7 @@ class GvisorRuntime(CgroupRuntime):
                 await self._wait_until_listening(record, guest)
                 return guest
         except TimeoutError:
-            raise StartError(f"runsc timed out: {self.read_start_log(record)}") from None
+            raise StartTimeoutError(f"runsc timed out: {self.read_start_log(record)}") from None
 
     def _read_pid(self, record: Record) -> int:
         path = self._journal.directory(record.sandbox_id) / "runsc" / "pid"

@@ -21,7 +21,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.errors import StartError
+from prism_agent.errors import StartError, StartTimeoutError
 from prism_agent.guest.supervisor import output_store
 from prism_agent.guest.supervisor.processes import count_threads, find_supervisors, kill_supervisor
 from prism_agent.linux import ioctls, seccomp
@@ -478,7 +478,7 @@ async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
     """Return the launcher's single message; empty if the launcher ends.
 
     Raises:
-        StartError: The time is over.
+        StartTimeoutError: The time is over.
     """
     if (answer := pipe.read(4096)) is not None:
         return answer
@@ -492,7 +492,7 @@ async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
     finally:
         loop.remove_reader(pipe)
     if (answer := pipe.read(4096)) is None:
-        raise StartError(
+        raise StartTimeoutError(
             f"the sandbox was not created within {timeout_s:g} s: its node is overloaded, or a "
             "disk does not answer"
         )

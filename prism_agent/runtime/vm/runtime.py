@@ -32,7 +32,7 @@ from prism_agent.data.disks.saved_machine import (
     ticket_of,
 )
 from prism_agent.data.images.image import Image, MountedLayer
-from prism_agent.errors import BootEndedError, BootTimeoutError, StartError
+from prism_agent.errors import BootEndedError, StartError, StartTimeoutError
 from prism_agent.limits import START_TIMEOUT_S
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
@@ -334,7 +334,8 @@ class VmRuntime(CgroupRuntime):
             poll.register(pipe, select.POLLIN)
             if not poll.poll(START_TIMEOUT_S * 1000):
                 log = self.read_start_log(record)
-                raise StartError(f"the machine did not start within {START_TIMEOUT_S:g} s: {log}")
+                text = f"the machine did not start within {START_TIMEOUT_S:g} s: {log}"
+                raise StartTimeoutError(text)
             answer = os.read(pipe, 32)
             if not is_integer(answer):
                 raise self._ended_early(record)
@@ -347,7 +348,8 @@ class VmRuntime(CgroupRuntime):
                 saving.resume(directory, file.fileno(), saved, settings)
         except OSError as error:
             log = self.read_start_log(record)
-            raise StartError(f"the saved machine does not resume: {error}: {log}") from None
+            kind = StartTimeoutError if isinstance(error, TimeoutError) else StartError
+            raise kind(f"the saved machine does not resume: {error}: {log}") from None
 
     def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
         """Create a disk or grow its file, and return its size. The guest grows the file system."""
@@ -423,7 +425,7 @@ class VmRuntime(CgroupRuntime):
         except TimeoutError:
             log = self.read_start_log(record)
             text = f"the machine did not boot within {timeout_s:g} s: {log}"
-            raise BootTimeoutError(text) from None
+            raise StartTimeoutError(text) from None
 
     def _ended_early(self, record: Record) -> StartError:
         return StartError(f"the machine ended during its start: {self.read_start_log(record)}")

@@ -131,8 +131,11 @@ async def test_a_kill_ends_a_launcher_that_is_not_in_its_cgroup_yet(
     disks = SandboxDisks(MagicMock(), journal.directory("sb-1") / DISK)
     runtime = NamespaceRuntime(data, journal, MagicMock())
     assert (await runtime.probe(disks.image)).ready
-    with pytest.raises(StartError, match="within 0.01 s" if hangs else "was not created: "):
+    with pytest.raises(
+        StartError, match="within 0.01 s" if hangs else "was not created: "
+    ) as raised:
         await runtime.start(record, sandbox_pb2.SandboxSpec(), disks, NO_EDITS)
+    assert raised.value.reason == ("START_TIMEOUT" if hangs else "START_FAILED")
     await runtime.kill(record)
     journal.close()
     data.close()
