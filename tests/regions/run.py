@@ -116,11 +116,10 @@ async def measure_distance(federation: Federation, far: Region) -> None:
 
     async with federation.client(far).create() as sandbox, AsyncExitStack() as stack:
         await time_until("a direct way", is_direct)
-        bare_ms, local_ms, call_ms, key_ms, forwarded_key_ms = await medians_ms(
+        bare_ms, local_ms, call_ms, key_ms = await medians_ms(
             round_trip,
             partial(get_sandbox, federation.connection(far)),
             partial(get_sandbox, forwarded),
-            await open_terminal(direct),
             await open_terminal(forwarded),
         )
         assert forwarded.address not in far.far_apis
@@ -133,8 +132,7 @@ async def measure_distance(federation: Federation, far: Region) -> None:
     goal = f"+{ADDED_MS_MAX} ms"
     is_met = call_ms - bare_ms <= ADDED_MS_MAX
     show("  the same call, forwarded by east", beside(call_ms), goal, is_met=is_met)
-    show("  echo of a key in a terminal, direct", beside(key_ms))
-    show("  echo of a key in a terminal, forwarded by east", beside(forwarded_key_ms))
+    show("  echo of a key in a terminal, forwarded by east", beside(key_ms))
 
 
 async def best_of_eight(federation: Federation, *, cut: bool) -> None:
