@@ -83,12 +83,12 @@ class Condition(NamedTuple):
         restarts = is_stopping and has_trait(self.reason, "restarts")
         if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
-        needs_new_sandbox = self._may_be_temporary and self.state not in _CAN_START_AGAIN
+        needs_new_sandbox = self._may_be_temporary and self.state == "FAILED"
         return RECREATE if needs_new_sandbox or self.reason in CLUSTER_FAULTS else None
 
     @property
     def _may_be_temporary(self) -> bool:
-        return row_of(self.reason).retry == REPEAT or has_trait(self.reason, "registry_down")
+        return row_of(self.reason).retry == REPEAT or has_trait(self.reason, "outage")
 
     @property
     def advice(self) -> str:
@@ -102,7 +102,8 @@ class Condition(NamedTuple):
         if self.cause == REQUESTED or self.state in _STARTING or self.state == "READY":
             return ""
         if self._may_be_temporary:
-            step = "try again in a new sandbox" if self.retry else "start the sandbox again"
+            keeps_files = self.state in _CAN_START_AGAIN
+            step = "start the sandbox again" if keeps_files else "try again in a new sandbox"
             return f"{self.cause}: if this is temporary, {step}"
         return f"{self.cause}: trying again without a change does not help"
 

@@ -33,7 +33,8 @@ Trait = Literal[
     "no_object",  # the object of the cluster that a call names does not exist
     "no_file",  # there is nothing at a path
     "no_image",  # the registry does not have the image, or hides it
-    "registry_down",  # the node has waited for the registry, so only a later start can succeed
+    "registry_down",  # the node has already waited for the registry, so a pull is not repeated
+    "outage",  # a later start of a sandbox can succeed, although the reason lacks "repeat"
     "import_resumes",  # another attempt continues the import of a data set
     "bad_snapshot",  # a sandbox that cannot start from a snapshot may still start from its image
     "no_listener",  # a node that runs commands refuses to listen on a port
@@ -133,9 +134,11 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         DIFFERENT_NETWORK_VOLUMES FILE_EIO FILE_ERROR GIVEN_UP HISTORY_FAILED IMAGES_UNSUPPORTED
         IMAGE_NODE_LOST IMAGE_NOT_CONFIRMED IMAGE_UNKNOWN INDEX_FAILED MEMBER_MISMATCH
         NEWER_THAN_REQUEST NOT_REPLICATED RESULT_IN_LOG SANDBOX_RESTORED SANDBOX_TOO_OLD
-        SECRETS_KEY_MISSING SNAPSHOT_UNKNOWN TRANSFER_FAILED VERSION_MISMATCH WORKER_LOST
+        SECRETS_KEY_MISSING SNAPSHOT_UNKNOWN TRANSFER_FAILED VERSION_MISMATCH
         IMPORT_BASE_GONE IMPORT_BROKEN: import_resumes
-        NOT_READY OBJECT_STORE_FAILED: retry_if_told
+        NOT_READY: retry_if_told
+        OBJECT_STORE_FAILED: retry_if_told outage
+        WORKER_LOST: outage
         RESTORE_FAILED: or_sandbox or_caller
         DATA_UNAVAILABLE HISTORY_LOST IMAGE_FORGED: recreate
         HISTORY_UNREACHABLE: recreate cut_off retry_if_told
@@ -150,7 +153,7 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
     """,
     ("cluster", "UNAVAILABLE"): """
         INDEX_INCOMPLETE USE_CONTROL_PLANE
-        REGISTRY_BUSY: retry_if_told registry_down
+        REGISTRY_BUSY: retry_if_told registry_down outage
         SANDBOX_GONE: or_sandbox ended not_running never_retried
         SANDBOX_LOST: ended never_retried
         LIST_INCOMPLETE NODE_UNREACHABLE NOT_LEADER NO_LEADER SANDBOX_SAVED STEP_PENDING: repeat

@@ -29,6 +29,8 @@ from prism_control.state.report_handlers import NODE_FORGOT
         ("FAILED", "START_TIMEOUT", "recreate"),
         ("FAILED", "REGISTRY_UNREACHABLE", "recreate"),
         ("FAILED", "REGISTRY_BUSY", "recreate"),
+        ("FAILED", "OBJECT_STORE_FAILED", "recreate"),
+        ("FAILED", "WORKER_LOST", "recreate"),
         ("FAILED", "IMAGE_NOT_FOUND", None),
         ("PENDING", "NO_SUITABLE_NODE", None),
     ],
@@ -47,3 +49,7 @@ def test_a_sandbox_with_files_is_not_given_up_after_a_slow_start(state: str):
     condition = Condition("web", state, "START_TIMEOUT")
     assert condition.retry is None
     assert condition.advice.endswith("start the sandbox again")
+
+
+def test_a_sandbox_that_was_deleted_after_a_slow_start_is_not_to_be_recreated():
+    assert Condition("web", "DELETED", "START_TIMEOUT").retry is None

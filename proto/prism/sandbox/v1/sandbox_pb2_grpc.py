@@ -312,7 +312,8 @@ class SandboxServiceServicer(object):
 
     def ResumeSandbox(self, request, context):
         """Continues the processes of a PAUSED or SAVED sandbox. If its node cannot do this, the sandbox
-        keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT.
+        keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT. A SAVED sandbox
+        becomes STOPPED instead if its programs may already have continued.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

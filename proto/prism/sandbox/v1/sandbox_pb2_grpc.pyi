@@ -91,7 +91,8 @@ class SandboxServiceStub:
     """
     ResumeSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ResumeSandboxRequest, _sandbox_pb2.Sandbox]
     """Continues the processes of a PAUSED or SAVED sandbox. If its node cannot do this, the sandbox
-    keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT.
+    keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT. A SAVED sandbox
+    becomes STOPPED instead if its programs may already have continued.
     """
     DeleteSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.DeleteSandboxRequest, _sandbox_pb2.Sandbox]
     """Deletes a sandbox in any state. Its state is DELETED when the node has removed all its
@@ -241,7 +242,8 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     """
     ResumeSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ResumeSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Continues the processes of a PAUSED or SAVED sandbox. If its node cannot do this, the sandbox
-    keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT.
+    keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT. A SAVED sandbox
+    becomes STOPPED instead if its programs may already have continued.
     """
     DeleteSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.DeleteSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Deletes a sandbox in any state. Its state is DELETED when the node has removed all its
@@ -466,7 +468,8 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
         """Continues the processes of a PAUSED or SAVED sandbox. If its node cannot do this, the sandbox
-        keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT.
+        keeps its state, with the reason RESUME_FAILED, START_FAILED or START_TIMEOUT. A SAVED sandbox
+        becomes STOPPED instead if its programs may already have continued.
         """
 
     @_abc_1.abstractmethod
