@@ -43,12 +43,9 @@ AGENTS: Final = 20
 CONNECTIONS: Final = 12
 IN_FLIGHT: Final = 2400
 #: On an imitated core, the burst takes so long that it would count as an overload, and be refused.
-#: A follower also needs six times as long to confirm the tokens.
-PRELUDE: Final = f"""
-from prism_control.api.access import authority
+PRELUDE: Final = """
 from prism_control.batching import admission
 admission._BURST_S = float("inf")
-authority._CONFIRM_TIMEOUT_S *= {PERIOD_US / QUOTA_US}
 """
 TIMEOUT_S: Final = 60.0
 CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"

@@ -444,10 +444,11 @@ class Authority:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-                while confirmed_table() is None:
+                while (table := confirmed_table()) is None:
                     self._start_confirming()
                     # Thousands of calls at once would delay the next confirmation.
                     await self._attempted.wait_batched()
+                return table  # a second check could find that the trust has just ended
         if (table := confirmed_table()) is not None:
             return table
         raise NoLeaderError(

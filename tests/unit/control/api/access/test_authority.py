@@ -366,6 +366,17 @@ async def test_a_slow_confirmation_from_before_a_call_is_not_enough(
         second.set()
 
 
+async def test_a_call_does_not_fail_if_the_trust_ends_just_after_its_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(tmp_path)
+    secret = bench.add("root")
+    # The call must wait, and is then covered by an earlier confirmation for a moment.
+    answers = iter([False, True])
+    monkeypatch.setattr(bench.authority, "_is_confirmed", lambda *_: next(answers, False))
+    assert (await bench.identify(secret)).name == "root"
+
+
 async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.add("root")
