@@ -16,8 +16,8 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_contract.errors import NotFoundError, PrismError
-from prism_contract.file_owners import is_sticky, may_write
 from prism_contract.numerals import is_integer
+from prism_daemon_base.file_owners import is_sticky, may_write
 from prism_formats.archive.directories import path_of
 from prism_formats.archive.system import system
 from prism_formats.checkpoints import checkpoint

@@ -11,8 +11,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.operations import commands, files
 from prism_contract.errors import PrismError
-from prism_contract.file_owners import is_sticky, may_write
 from prism_contract.numerals import is_integer
+from prism_daemon_base.file_owners import is_sticky, may_write
 from prism_gateway.e2b.envd.call import SandboxCall
 
 _DENIED: Final = "FILE_EACCES"
