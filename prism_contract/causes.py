@@ -101,10 +101,12 @@ class Condition(NamedTuple):
             return f"{self.cause}: the cluster has caused this, so try again in a new sandbox"
         if self.cause == REQUESTED or self.state in _STARTING or self.state == "READY":
             return ""
+        if self._may_be_temporary and self.state in _CAN_START_AGAIN:
+            return f"{self.cause}: if this is temporary, start the sandbox again"
+        if self._may_be_temporary and self.retry:
+            return f"{self.cause}: if this is temporary, try again in a new sandbox"
         if self._may_be_temporary:
-            keeps_files = self.state in _CAN_START_AGAIN
-            step = "start the sandbox again" if keeps_files else "try again in a new sandbox"
-            return f"{self.cause}: if this is temporary, {step}"
+            return self.cause
         return f"{self.cause}: trying again without a change does not help"
 
     def explain(self, error: Error) -> Error:
