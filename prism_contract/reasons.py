@@ -120,7 +120,8 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         IMAGE_FAILED SNAPSHOT_FAILED: or_sandbox
         PAUSE_FAILED RESUME_FAILED: failed_change not_a_cause
         START_FAILED: bad_snapshot
-        CONNECTION_LOST INPUT_INCOMPLETE STALLED START_TIMEOUT UNREACHABLE: repeat
+        CONNECTION_LOST INPUT_INCOMPLETE STALLED UNREACHABLE: repeat
+        START_TIMEOUT: repeat bad_snapshot
         FILES_LOST NODE_FORGOT NOT_ASSIGNED: recreate
         LEASE_EXPIRED NODE_REBOOTED PROCESS_LOST: recreate cut_off
         NODE_DISK_PRESSURE NODE_MEMORY_PRESSURE: recreate pressure

@@ -50,11 +50,14 @@ async def start_sandbox(
     on_create: Callable[[str], None] = lambda _: None,
     *,
     may_be_repeated: bool = False,
+    until_ready: bool = False,
 ) -> tuple[Connection, pb.Sandbox]:
     """Create a sandbox as `create_sandbox` does, from a finished request.
 
     `on_create` gets the id of the sandbox before the wait for its start. With `may_be_repeated`,
     a sandbox whose answer is lost stays, so that a call with the same request id can return it.
+    The wait ends when the sandbox accepts commands, which is before its start can fail, unless
+    `until_ready` is set.
     """
     request = with_request_id(request)  # `_undo_create` sends it again
     sandbox = pb.Sandbox()
@@ -73,7 +76,7 @@ async def start_sandbox(
             on_change=report_refusals(),
             timeout_s=timeout_s,
             waits_for_node=request.wait_for_node,
-            is_enough=starts_now,
+            is_enough=lambda seen: not until_ready and starts_now(seen),
         )
     except PrismError as error:
         if sandbox.id or (may_have_had_effect(error) and not may_be_repeated):

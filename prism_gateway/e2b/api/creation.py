@@ -193,14 +193,18 @@ async def _start_from_prepared_snapshot(
     resuming.spec.image = SNAPSHOT + name
     resuming.spec.runtime = snapshot.spec.runtime
     try:
-        return (await start_sandbox(connection, resuming, may_be_repeated=True))[1]
+        _, resumed = await start_sandbox(
+            connection, resuming, may_be_repeated=True, until_ready=True
+        )
     except PrismError as error:
-        if has_trait(error.reason, "bad_snapshot"):
+        # A repeated request finds the failed sandbox deleted, and the failure in the cause.
+        if any(has_trait(each, "bad_snapshot") for each in (error.reason, error.cause)):
             request.request_id = request.request_id and f"{request.request_id}-image"
         # A reused id: the client repeats a request that has started its sandbox from the image.
         elif error.reason != "REQUEST_ID_REUSED":
             raise
         return None
+    return resumed
 
 
 async def _resolve_template(

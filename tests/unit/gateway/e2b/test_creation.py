@@ -6,12 +6,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio import watching
+from prism_client.aio.operations import lifecycle
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PrismError,
     RequestIdReusedError,
 )
+from prism_contract.image_names import SNAPSHOT
 from prism_gateway.e2b.api import creation
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.templates.labels import Details, TemplateImage
@@ -47,9 +50,9 @@ async def test_a_sandbox_reaches_only_what_its_client_allows(
     assert found == allowed
 
 
-async def create(fields: dict[str, Any]) -> None:
+async def create(fields: dict[str, Any]) -> pb.Sandbox:
     settings = Settings(Mock(), Mock(), "host", "localhost", has_internet=True)
-    await creation.create(lambda _: Mock(), fields, settings, {})
+    return await creation.create(lambda _: Mock(), fields, settings, {})
 
 
 @pytest.mark.parametrize(
@@ -81,8 +84,24 @@ async def test_a_failed_cleanup_does_not_hide_the_first_error(
         await create({})
 
 
+@pytest.fixture
+def checkpoint(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Give the template a start command, and a snapshot of the ready program."""
+    snapshot = Mock(spec=["name", "memory_format", "redundancy", "spec"])
+    snapshot.name = "prepared"
+    snapshot.spec = pb.SandboxSpec()
+    program = TemplateSettings(TemplateImage(Details(start="serve")))
+    monkeypatch.setattr(creation, "find_template_settings", AsyncMock(return_value=program))
+    monkeypatch.setattr(creation, "prepared_name", lambda *_: "prepared")
+    monkeypatch.setattr(creation, "get_snapshot", AsyncMock(return_value=snapshot))
+    monkeypatch.setattr(program, "start", AsyncMock())
+    for name in ("add_user", "prepare", "wait_for_start"):
+        monkeypatch.setattr(creation, name, AsyncMock())
+    return snapshot
+
+
 async def test_a_repeated_request_gets_its_sandbox_although_the_template_has_a_checkpoint_now(
-    monkeypatch: pytest.MonkeyPatch,
+    checkpoint: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     images: dict[str, str] = {}
 
@@ -93,19 +112,38 @@ async def test_a_repeated_request_gets_its_sandbox_although_the_template_has_a_c
             raise RequestIdReusedError("the request is different")
         return None, pb.Sandbox(id=request.request_id)
 
-    snapshot = Mock(spec=["name", "memory_format", "redundancy", "spec"])
-    snapshot.name = "prepared"
-    snapshot.spec = pb.SandboxSpec()
-    program = TemplateSettings(TemplateImage(Details(start="serve")))
-    monkeypatch.setattr(creation, "find_template_settings", AsyncMock(return_value=program))
-    monkeypatch.setattr(creation, "prepared_name", lambda *_: "prepared")
-    snapshots = AsyncMock(side_effect=[NotFoundError("none yet"), snapshot])
+    snapshots = AsyncMock(side_effect=[NotFoundError("none yet"), checkpoint])
     monkeypatch.setattr(creation, "get_snapshot", snapshots)
     monkeypatch.setattr(creation, "start_sandbox", start_sandbox)
-    monkeypatch.setattr(program, "start", AsyncMock())
-    for name in ("add_user", "prepare", "wait_for_start"):
-        monkeypatch.setattr(creation, name, AsyncMock())
     settings = Settings(Mock(), Mock(), "host", "localhost", has_internet=True)
     for _ in range(2):
         await creation.create(lambda _: Mock(), {}, settings, {"idempotency-key": "a"})
     assert len(images) == 1
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        (pb.SANDBOX_STATE_FAILED, "START_FAILED"),
+        (pb.SANDBOX_STATE_FAILED, "START_TIMEOUT"),
+        (pb.SANDBOX_STATE_DELETED, "START_FAILED"),  # as a repeated request finds it
+    ],
+)
+@pytest.mark.usefixtures("checkpoint")
+async def test_a_sandbox_starts_from_the_image_if_its_node_cannot_resume_the_checkpoint(
+    state: int, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def accept(_: object, request: pb.CreateSandboxRequest, __: object) -> pb.Sandbox:
+        source = "checkpoint" if request.spec.image.startswith(SNAPSHOT) else "image"
+        return pb.Sandbox(id=source, state=pb.SANDBOX_STATE_STARTING)
+
+    async def watch(_: object, request: pb.WatchSandboxesRequest, __: object):
+        yield pb.Sandbox(id=request.sandbox, state=state, reason=reason)
+
+    delete = AsyncMock()
+    monkeypatch.setattr(lifecycle.sandboxes, "create", accept)
+    monkeypatch.setattr(lifecycle, "delete_quietly", delete)
+    monkeypatch.setattr(watching, "watch", watch)
+    sandbox = await create({})
+    assert sandbox.id == "image"
+    assert [call.args[1] for call in delete.await_args_list] == ["checkpoint"]
