@@ -289,14 +289,21 @@ class Ledger:
 
     # ── steps ──
 
-    def step_added(self, number: int, key: int, now_ms: int) -> bool:
-        """Record a new step, and the call that ends with it, if `key` is not 0.
+    def step_added(self, number: int, key: int, now_ms: int, *, is_earlier: bool = False) -> bool:
+        """Record a new step.
+
+        Args:
+            number: The number of the step.
+            key: The key of the call that ends with it, or 0.
+            now_ms: The wall clock time.
+            is_earlier: Its files are from before all running calls, so it exposes none of them.
 
         Returns:
             Whether the next output commit needs this step, even if it has no changes.
         """
         self._last_step = number
-        self.output(key)
+        if not is_earlier:
+            self.output(key)
         if any(first <= number < end for first, end in self._skipped):
             self._skipped = tuple((first, min(end, number)) for first, end in self._skipped)
             self.version += 1

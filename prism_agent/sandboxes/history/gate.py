@@ -374,9 +374,9 @@ class OutputGate:
 
     # ── the events of the history (`StepListener` and `CallListener`) ──
 
-    def step_added(self, number: int, key: int) -> None:
+    def step_added(self, number: int, key: int, *, is_earlier: bool) -> None:
         """Pass a new step on to the ledger."""
-        if self.ledger.step_added(number, key, _now_ms()):
+        if self.ledger.step_added(number, key, _now_ms(), is_earlier=is_earlier):
             self.writer.require_copy(number)
 
     def turn_added(self, number: int) -> None:

@@ -156,8 +156,12 @@ class Recorder:
                 step.message = "started, and then prism-agent has restarted"
                 if start.is_origin:
                     self.writer.appender.origins.add(number)
-                is_same_disk = start.layers == self.handle.record.layers
-                self._add(step, layers=start.layers if is_same_disk else None)
+                layers = start.layers if start.layers == self.handle.record.layers else None
+                # The layers have changes only of commands that a resumed machine has brought along.
+                has_resumed = any(
+                    it.record.start_time_s < start.time_s and not it.record.settled for it in own
+                )
+                self._add(step, layers=layers, is_earlier=layers is not None and not has_resumed)
             elif (exec_ := by_number.get(number)) is not None:
                 exec_.refresh()
                 self._add(self._describe(exec_), exec_)
@@ -325,6 +329,8 @@ class Recorder:
         exec_: Exec | None = None,
         layers: tuple[str, ...] | None = None,
         key: int = 0,
+        *,
+        is_earlier: bool = False,
     ) -> int:
         if step.kind != pb.STEP_KIND_START and self.writer.is_abandoned:
             return 0
@@ -335,7 +341,7 @@ class Recorder:
             is_cut_off = self.writer.is_leaving and (exec_.record.interrupted or exec_.lost)
             if not is_cut_off:
                 pending.call = key_of(exec_.record.exec_id)
-        return self.writer.add(pending)
+        return self.writer.add(pending, is_earlier=is_earlier)
 
     def _add_file_call(self, step: pb.Step, key: int, response: bytes | None) -> None:
         if self._add(step, key=key) and key:

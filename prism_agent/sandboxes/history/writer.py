@@ -83,8 +83,8 @@ class WriterHost(Protocol):
 class StepListener(Protocol):
     """Follows the steps of a restorable sandbox. `OutputGate` implements this."""
 
-    def step_added(self, number: int, key: int) -> None:
-        """A step has got its number. `key` is that of the call that ends with it, or 0."""
+    def step_added(self, number: int, key: int, *, is_earlier: bool) -> None:
+        """A step has got its number. The arguments are those of `Ledger.step_added`."""
 
     def turn_added(self, number: int) -> None:
         """That step is a turn."""
@@ -238,8 +238,8 @@ class StepWriter:
 
     # ── new steps ──
 
-    def add(self, pending: PendingStep) -> int:
-        """Give a step the next number, and queue it. Return the number."""
+    def add(self, pending: PendingStep, *, is_earlier: bool = False) -> int:
+        """Give a step the next number, queue it, and tell the listener. Return the number."""
         step = pending.step
         self.has_ended = step.kind == pb.STEP_KIND_END
         step.number = self.next_number
@@ -249,7 +249,7 @@ class StepWriter:
         if self.is_restorable and (is_turn or (pending.exec_ is not None and pending.call)):
             self.losses.changed_s = time.monotonic()
         if self.listener is not None:
-            self.listener.step_added(step.number, pending.call)
+            self.listener.step_added(step.number, pending.call, is_earlier=is_earlier)
             if is_turn:
                 self.listener.turn_added(step.number)
         if self.is_idle.is_set():

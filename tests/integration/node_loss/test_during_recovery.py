@@ -6,12 +6,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.data.logs.segment import footer_bytes
+from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET
 from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_contract.image_names import step_name
@@ -51,6 +53,8 @@ def hold_report(self, sandbox_id):
         asyncio.get_running_loop().call_later(0.05, hold_report, self, sandbox_id)
 Reporter._queue = hold_report
 """
+#: For agents: while their directory has the file `no-steps`, they store no step.
+_HELD_STEPS = 'writer.StepWriter._store = held(writer.StepWriter._store, "no-steps")\n'
 
 
 def _begin(call: Awaitable[Any]) -> "asyncio.Future[Any]":
@@ -172,6 +176,38 @@ async def test_a_running_command_outlasts_the_drain_of_its_next_node(
         unreported.unlink()
         lab.control.call("UncordonNode", node="three")
         assert (await result).exit_code == 0
+
+
+@pytest.mark.parametrize("is_adopted", [True, False])
+async def test_a_first_command_runs_again_if_a_restarted_agent_records_the_start(
+    tmp_path: Path, slack: int, is_adopted: bool
+) -> None:
+    """The start of a large branch takes long to store, and its first command does not wait."""
+    async with HistoryLab(tmp_path, None, 6 * slack, nodes=3, prelude=_HELD_STEPS) as lab:
+        agent = lab.agents["one"]
+        (unstored := lab.switch("one", "no-steps")).touch()
+        with lab.only("one"):
+            sandbox = await lab.prism.create(on_node_loss="restore")
+        result = _begin(sandbox.exec("echo 1 >> a; sleep 2; cat a"))
+
+        def sleepers() -> list[psutil.Process]:
+            supervisors = map(psutil.Process, agent.supervised(sandbox.id))
+            programs = (it for each in supervisors for it in each.children(recursive=True))
+            return [it for it in programs if it.name() == "sleep"]
+
+        await until(sleepers)
+        sleepers()[0].suspend()
+        await agent.kill()
+        unstored.unlink()
+        if not is_adopted:  # like a sandbox whose last process hangs in the kernel
+            (control,) = agent.data_dir.glob(f"*/{sandbox.id}/{CONTROL_SOCKET}")
+            control.unlink()
+        await agent.start()
+        if is_adopted:
+            await replicated(lab.prism, sandbox)
+            await faults.kill_node(agent)
+        assert (await result).stdout == "1\n"
+        assert lab.row(sandbox).recoveries == 1
 
 
 @pytest.mark.parametrize("has_good_copy", [True, False])
