@@ -26,6 +26,8 @@ class Start(msgspec.Struct, frozen=True):
     is_origin: bool = False
     #: As `StepRecord.restored_epoch`.
     restored_epoch: int = 0
+    #: Whether it has resumed saved programs.
+    is_resumed: bool = False
 
 
 class FileCall(msgspec.Struct, frozen=True):

@@ -136,8 +136,12 @@ class Recorder:
         if (head := self._head) is None or self.writer.is_abandoned:
             return
         own = [each for each in execs if each.record.start_time_s >= head.began_s]
+        is_resumed = head.start is not None and head.start.is_resumed
+        self.writer.losses.is_resumed = is_resumed
         if self.listener is not None:
-            self.listener.adopted(own)
+            # A resumed machine brings commands along, which have started on another node.
+            brought = [it for it in execs if is_resumed and not (it.record.settled or it in own)]
+            self.listener.adopted([*own, *brought])
         by_number = {each.record.step: each for each in own if each.record.step}
         numbers = set(by_number)
         # Without these two, an answer would leave although no step has the present files.
@@ -157,11 +161,7 @@ class Recorder:
                 if start.is_origin:
                     self.writer.appender.origins.add(number)
                 layers = start.layers if start.layers == self.handle.record.layers else None
-                # The layers have changes only of commands that a resumed machine has brought along.
-                has_resumed = any(
-                    it.record.start_time_s < start.time_s and not it.record.settled for it in own
-                )
-                self._add(step, layers=layers, is_earlier=layers is not None and not has_resumed)
+                self._add(step, layers=layers, is_earlier=layers is not None and not is_resumed)
             elif (exec_ := by_number.get(number)) is not None:
                 exec_.refresh()
                 self._add(self._describe(exec_), exec_)
@@ -290,7 +290,12 @@ class Recorder:
         if is_origin:
             self.writer.appender.origins.add(self.writer.next_number)
         self._head.start = Start(
-            self.writer.next_number, time.time(), layers, is_origin, record.restored_epoch
+            self.writer.next_number,
+            time.time(),
+            layers,
+            is_origin,
+            record.restored_epoch,
+            is_resumed,
         )
         write_head(self._directory, self._head)
         if self.writer.stream.quota_bytes:

@@ -1,6 +1,7 @@
 """Calls and drains that arrive while a sandbox is on its way to another node."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
@@ -188,15 +189,15 @@ async def test_a_first_command_runs_again_if_a_restarted_agent_records_the_start
         (unstored := lab.switch("one", "no-steps")).touch()
         with lab.only("one"):
             sandbox = await lab.prism.create(on_node_loss="restore")
-        result = _begin(sandbox.exec("echo 1 >> a; sleep 2; cat a"))
+        result = _begin(sandbox.exec(f"echo 1 >> a; sleep {3 * slack}; cat a"))
 
-        def sleepers() -> list[psutil.Process]:
-            supervisors = map(psutil.Process, agent.supervised(sandbox.id))
-            programs = (it for each in supervisors for it in each.children(recursive=True))
-            return [it for it in programs if it.name() == "sleep"]
+        def find_sleep() -> psutil.Process | None:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                supervisors = map(psutil.Process, agent.supervised(sandbox.id))
+                programs = (it for each in supervisors for it in each.children(recursive=True))
+                return next((it for it in programs if it.name() == "sleep"), None)
 
-        await until(sleepers)
-        sleepers()[0].suspend()
+        (await until(find_sleep)).suspend()
         await agent.kill()
         unstored.unlink()
         if not is_adopted:  # like a sandbox whose last process hangs in the kernel

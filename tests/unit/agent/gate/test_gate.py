@@ -1,5 +1,6 @@
 """How handlers call the gate, in races that a real cluster cannot be brought into."""
 
+import math
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -104,3 +105,30 @@ def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) ->
     recorder.listener = recorder.writer.listener = gate = OutputGate(state, recorder)
     recorder.started(has_new_disk=False, is_resumed=True)
     assert [it.key for it in gate.ledger.checkpoint().running] == [key_of("server")]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_start_that_a_restarted_agent_records_exposes_only_resumed_commands(
+    tmp_path: Path, *, is_resumed: bool
+) -> None:
+    wanted = Mock(next_step=0, recovery=None, project="red", stream=None)
+    record = Mock(wanted=wanted, sandbox_id="sb", next_step=0, boot_id="", restored_epoch=0)
+    record.configure_mock(layers=("base",), began_with_disk=False, reason="")
+    handle = Mock(record=record, end_reason=None)
+    handle.spec = pb.SandboxSpec(on_node_loss=pb.ON_NODE_LOSS_RESTORE)
+    handle.execs.listed.return_value = []
+    state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
+    state.runtimes = {}
+    Recorder(Mock(state=state), handle).started(has_new_disk=True, is_resumed=is_resumed)
+
+    command = Mock(exec_id="make", step=0, start_time_s=0 if is_resumed else math.inf)
+    command.settled = command.helper = command.restarts = False
+    command.terminal = command.detached = False
+    recorder = Recorder(Mock(state=state), handle)
+    recorder.listener = recorder.writer.listener = gate = OutputGate(state, recorder)
+    recorder.adopt([Mock(record=command)])
+    assert [it.step.number for it in recorder.writer.unread] == [0]
+    assert gate.ledger.running == [key_of("make")]
+    logged = [it.exposure for it in gate.ledger.checkpoint().running]
+    assert logged == [Exposure.OVERLAP] * is_resumed
+    assert recorder.writer.losses.is_resumed == is_resumed
