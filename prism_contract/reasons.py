@@ -93,8 +93,8 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         AFTER_EOF AMBIGUOUS FILES_IN_DISK IMAGE_ARCHITECTURE IMAGE_INVALID IMAGE_IN_USE
         IMAGE_IS_HOST IMAGE_SHARED MOUNT_REPLACED NO_NETWORK_VOLUMES NO_TERMINAL RECORDING_IN_USE
         REGION_NOT_ALLOWED RUNTIME_FAKE SEARCH_LIMITED SECRET_MISSING SNAPSHOT_REPLACED
-        SNAPSHOT_UNUSABLE STARTUP START_UNKNOWN STEP_HAS_GAP
-        NO_SUITABLE_NODE: bad_snapshot
+        STARTUP START_UNKNOWN STEP_HAS_GAP
+        NO_SUITABLE_NODE SNAPSHOT_UNUSABLE: bad_snapshot
         WRONG_STATE: or_sandbox or_cluster not_running
     """,
     ("caller", "RESOURCE_EXHAUSTED"): """
@@ -141,7 +141,8 @@ _TABLE: Final[dict[tuple[Origin, str], str]] = {
         OBJECT_STORE_FAILED: retry_if_told outage
         WORKER_LOST: outage
         RESTORE_FAILED: or_sandbox or_caller
-        DATA_UNAVAILABLE HISTORY_LOST IMAGE_FORGED: recreate
+        HISTORY_LOST IMAGE_FORGED: recreate
+        DATA_UNAVAILABLE: recreate bad_snapshot
         HISTORY_UNREACHABLE: recreate cut_off retry_if_told
     """,
     ("cluster", "RESOURCE_EXHAUSTED"): """
