@@ -1,6 +1,7 @@
 """The work of a run: `prismctl bench episodes` for each project, and checks of old histories."""
 
 import asyncio
+import itertools
 import json
 import secrets
 import sys
@@ -15,6 +16,8 @@ from tests.soak.testbed import Testbed
 
 #: A call hangs if it takes longer. It may have to wait for several faults in a row.
 HANG_S: Final = 200
+#: Three faults rarely hit one command. If more commands fail so, recoveries are too slow.
+_GIVEN_UP_MAX: Final = 2
 _Result = TypeVar("_Result")
 
 
@@ -51,6 +54,7 @@ class Trainer:
     async def watch(self) -> None:
         """Report errors and wrong results until the process ends."""
         journal = self._journal
+        given_up = itertools.count(1)
         assert self._process.stderr
         with self._file.with_suffix(".log").open("ab", buffering=0) as log:
             async for raw in self._process.stderr:
@@ -58,6 +62,9 @@ class Trainer:
                 line = raw.decode(errors="replace")
                 if line.startswith(("  wrong:", "Traceback", "error:")):
                     journal.fail(f"{self.name}: {line.strip()}")
+                elif line.startswith("  given up:"):
+                    report = journal.note if next(given_up) <= _GIVEN_UP_MAX else journal.fail
+                    report(f"{self.name}: {line.strip()}")
                 elif line.startswith("  error:"):
                     journal.note(f"{self.name}: {line.strip()}")
                     if self.project == "honest":

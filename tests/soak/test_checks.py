@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 
+from prism_agent.gate.messages import describe
+from prism_agent.gate.model import Call, Exposure, Loss
 from prism_cli.bench.episodes import Episodes, Tally, make_script
 from prism_client import PrismError
 from tests.soak import faults, full
@@ -87,6 +89,26 @@ async def test_only_a_fault_of_the_cluster_repeats_a_grader(reason: str, regrade
     tally = await run_one(Episodes(prism, "task", {}))
     assert tally.regraded == regraded
     assert tally.errors == {reason: 1}
+
+
+@pytest.mark.parametrize(
+    ("exposure", "has_gap", "recoveries", "errors"),
+    [
+        (Exposure.RUNS, False, "3", 0),
+        (Exposure.RUNS, False, "2", 1),
+        (Exposure.RUNS, True, "3", 1),
+        (Exposure.OVERLAP, False, "3", 1),
+    ],
+)
+async def test_only_a_command_that_three_faults_have_hit_may_fail(
+    exposure: Exposure, has_gap: bool, recoveries: str, errors: int
+) -> None:
+    prism, sandbox = fake_cluster()
+    text = describe(Loss(calls=(Call(1, "make", exposure),), has_gap=has_gap))
+    sandbox.submission.side_effect = PrismError(text, metadata={"recoveries": recoveries})
+    with patch("select.select", return_value=([], [], [])):
+        tally = await run_one(SoakEpisodes(prism, "task", {}))
+    assert tally.errors.total() == errors
 
 
 @pytest.mark.parametrize(("cause", "is_wrong"), [("SUPERVISOR_DIED", True), ("NODE_LOST", False)])

@@ -16,6 +16,9 @@ from functools import partialmethod
 from typing import Final
 from unittest import mock
 
+from prism_agent.gate.ledger import RUNS_MAX
+from prism_agent.gate.messages import describe
+from prism_agent.gate.model import Call, Exposure, Loss
 from prism_cli.bench import episodes
 from prism_cli.bench.episodes import Command, Script
 from prism_cli.main import main
@@ -64,6 +67,13 @@ def with_attacks(script: Script) -> Script:
     return script._replace(commands=commands)
 
 
+def _is_last_run_lost(error: PrismError) -> bool:
+    """Return whether faults have hit each run that a command gets. It then fails by design."""
+    before, after = describe(Loss(calls=(Call(1, "", Exposure.RUNS),))).split("A command")
+    is_only_loss = before in error.message and error.message.endswith(after)
+    return is_only_loss and int(error.metadata.get("recoveries", 0)) >= RUNS_MAX
+
+
 class NaiveEpisodes(episodes.Episodes):
     """Episodes that handle no error. A grader has the SDK's defaults, so it outlives its node."""
 
@@ -86,6 +96,9 @@ class SoakEpisodes(episodes.Episodes):
             await super().run(chosen, concurrency)
 
     def _count_error(self, error: PrismError, subject: str, episodes: int = 1) -> None:
+        if _is_last_run_lost(error):
+            print(f"  given up: {subject}: {error.message}", file=sys.stderr)
+            return
         super()._count_error(error, subject, episodes)
         if error.cause in ("SUPERVISOR_DIED", "OUT_OF_MEMORY"):
             # No attack can end its sandbox. A trainer would punish the model for a fault.
