@@ -53,4 +53,5 @@ def test_a_sandbox_with_files_is_not_given_up_after_a_slow_start(state: str):
 
 def test_a_sandbox_that_was_deleted_after_a_slow_start_is_not_to_be_recreated():
     condition = Condition("web", "DELETED", "START_TIMEOUT")
-    assert (condition.retry, condition.advice) == (None, "START_TIMEOUT")
+    assert condition.retry is None
+    assert condition.advice == "START_TIMEOUT"
