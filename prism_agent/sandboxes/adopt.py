@@ -137,8 +137,8 @@ class AdoptHandler:
         if handle.running is None:
             has_run = record.phase in UP | {Phase.FAILED}
             _mark_stopped_if_up(record)  # first, because a recorder looks at the reason
-            handle.execs.mark_ended()
             handle.execs.is_saved = record.has_memory
+            handle.execs.mark_ended()
             if has_run:
                 await handle.execs.move_output_to_disk()
         self._state.journal.put(record)

@@ -441,8 +441,8 @@ class SandboxManager:
             raise
         handle = self._state.add_handle(record)
         self.ledger.add_stopped(record.sandbox_id, record.wanted.project, size_bytes / MIB)
-        handle.execs.mark_ended()
         handle.execs.is_saved = record.has_memory
+        handle.execs.mark_ended()
         self._continue_adopted(handle)
         return path
 

@@ -26,8 +26,10 @@ class Start(msgspec.Struct, frozen=True):
     is_origin: bool = False
     #: As `StepRecord.restored_epoch`.
     restored_epoch: int = 0
-    #: Whether it has resumed saved programs.
-    is_resumed: bool = False
+    #: Whether it may have resumed saved programs.
+    is_resumed: bool = True
+    #: The ids of the execs that it has resumed. They can be older than `Head.began_s`.
+    resumed_execs: tuple[str, ...] = ()
 
 
 class FileCall(msgspec.Struct, frozen=True):

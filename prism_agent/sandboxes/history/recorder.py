@@ -135,13 +135,14 @@ class Recorder:
         """
         if (head := self._head) is None or self.writer.is_abandoned:
             return
-        own = [each for each in execs if each.record.start_time_s >= head.began_s]
-        is_resumed = head.start is not None and head.start.is_resumed
-        self.writer.losses.is_resumed = is_resumed
+        resumed = head.start.resumed_execs if head.start else ()
+        own = [
+            it
+            for it in execs
+            if it.record.start_time_s >= head.began_s or it.record.exec_id in resumed
+        ]
         if self.listener is not None:
-            # A resumed machine brings commands along, which have started on another node.
-            brought = [it for it in execs if is_resumed and not (it.record.settled or it in own)]
-            self.listener.adopted([*own, *brought])
+            self.listener.adopted(own)
         by_number = {each.record.step: each for each in own if each.record.step}
         numbers = set(by_number)
         # Without these two, an answer would leave although no step has the present files.
@@ -161,7 +162,9 @@ class Recorder:
                 if start.is_origin:
                     self.writer.appender.origins.add(number)
                 layers = start.layers if start.layers == self.handle.record.layers else None
-                self._add(step, layers=layers, is_earlier=layers is not None and not is_resumed)
+                self.writer.losses.is_resumed = start.is_resumed
+                is_earlier = layers is not None and not start.is_resumed
+                self._add(step, layers=layers, is_earlier=is_earlier)
             elif (exec_ := by_number.get(number)) is not None:
                 exec_.refresh()
                 self._add(self._describe(exec_), exec_)
@@ -277,6 +280,7 @@ class Recorder:
         image = without_owner(self.handle.spec.image)
         recovery = record.wanted.recovery
         is_recovery = recovery is not None and record.is_first_start and not record.wanted.resumes
+        resumed = [it for it in execs if is_resumed and not (it.record.settled or it.record.step)]
         if self.listener is not None:
             is_moved = self._head is None and recovery is not None and not is_recovery
             self.listener.started(is_moved=is_moved)
@@ -296,6 +300,7 @@ class Recorder:
             is_origin,
             record.restored_epoch,
             is_resumed,
+            tuple(it.record.exec_id for it in resumed),
         )
         write_head(self._directory, self._head)
         if self.writer.stream.quota_bytes:

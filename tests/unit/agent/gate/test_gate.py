@@ -2,9 +2,10 @@
 
 import math
 from pathlib import Path
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
+from prism.history.v1.history_pb2 import Step
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.api.files import FileService
@@ -107,28 +108,47 @@ def test_the_server_of_a_resumed_machine_is_in_the_checkpoint(tmp_path: Path) ->
     assert [it.key for it in gate.ledger.checkpoint().running] == [key_of("server")]
 
 
-@pytest.mark.parametrize("is_resumed", [False, True])
-def test_a_start_that_a_restarted_agent_records_exposes_only_resumed_commands(
-    tmp_path: Path, *, is_resumed: bool
-) -> None:
+def _restart_after_a_start(
+    directory: Path, *, is_resumed: bool, has_new_disk: bool = True, step: int = 0
+) -> OutputGate:
+    """Restart an agent that has stored no step. With `step`, its command has ended before."""
     wanted = Mock(next_step=0, recovery=None, project="red", stream=None)
     record = Mock(wanted=wanted, sandbox_id="sb", next_step=0, boot_id="", restored_epoch=0)
     record.configure_mock(layers=("base",), began_with_disk=False, reason="")
     handle = Mock(record=record, end_reason=None)
     handle.spec = pb.SandboxSpec(on_node_loss=pb.ON_NODE_LOSS_RESTORE)
-    handle.execs.listed.return_value = []
-    state = Mock(journal=Mock(directory=lambda _: tmp_path), reconciler=Mock(sandboxes={}))
-    state.runtimes = {}
-    Recorder(Mock(state=state), handle).started(has_new_disk=True, is_resumed=is_resumed)
-
     command = Mock(exec_id="make", step=0, start_time_s=0 if is_resumed else math.inf)
-    command.settled = command.helper = command.restarts = False
+    command.settled = command.interrupted = command.helper = command.restarts = False
     command.terminal = command.detached = False
+    execs = [Mock(record=command, lost=False)]
+    handle.execs.listed.return_value = execs if is_resumed else []
+    state = Mock(journal=Mock(directory=lambda _: directory), reconciler=Mock(sandboxes={}))
+    state.runtimes = {}
+    Recorder(Mock(state=state), handle).started(has_new_disk=has_new_disk, is_resumed=is_resumed)
+
+    command.configure_mock(step=step, settled=bool(step))
     recorder = Recorder(Mock(state=state), handle)
     recorder.listener = recorder.writer.listener = gate = OutputGate(state, recorder)
-    recorder.adopt([Mock(record=command)])
-    assert [it.step.number for it in recorder.writer.unread] == [0]
+    with patch.object(recorder, "_describe", return_value=Step()):
+        recorder.adopt(execs)
+    return gate
+
+
+@pytest.mark.parametrize(
+    ("is_resumed", "has_new_disk", "is_exposed"),
+    [(False, True, False), (True, True, True), (False, False, True)],
+)
+def test_a_start_that_is_recorded_again_exposes_a_command_only_if_it_may_have_its_changes(
+    tmp_path: Path, *, is_resumed: bool, has_new_disk: bool, is_exposed: bool
+) -> None:
+    gate = _restart_after_a_start(tmp_path, is_resumed=is_resumed, has_new_disk=has_new_disk)
+    assert [it.step.number for it in gate.writer.unread] == [0]
     assert gate.ledger.running == [key_of("make")]
     logged = [it.exposure for it in gate.ledger.checkpoint().running]
-    assert logged == [Exposure.OVERLAP] * is_resumed
-    assert recorder.writer.losses.is_resumed == is_resumed
+    assert logged == [Exposure.OVERLAP] * is_exposed
+    assert gate.writer.losses.is_resumed == is_resumed
+
+
+def test_a_restarted_agent_records_the_step_of_a_command_from_another_node(tmp_path: Path) -> None:
+    gate = _restart_after_a_start(tmp_path, is_resumed=True, step=1)
+    assert [it.call for it in gate.writer.unread] == [0, key_of("make")]

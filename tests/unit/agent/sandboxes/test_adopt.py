@@ -1,6 +1,6 @@
-"""What the next agent makes of a workspace that `prism-agent --stop` has ended."""
+"""What the next agent makes of a sandbox without processes."""
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock, patch
 
 from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -23,3 +23,18 @@ async def test_a_workspace_keeps_its_disk_if_two_agents_adopt_it_after_a_reboot(
         await AdoptHandler(state, Mock())._adopt(record)  # noqa: SLF001
         assert record.phase is Phase.STOPPING
         assert record.reason == IDLE_TIMEOUT
+
+
+async def test_the_commands_of_a_saved_sandbox_do_not_end_with_its_agent() -> None:
+    record = Record.unassigned("sb-1", "ada", "gvisor")
+    record.phase = Phase.STOPPED
+    record.has_memory = True
+    state = MagicMock(runtimes={})
+    state.add_handle.return_value.running = None
+    execs = state.add_handle.return_value.execs
+    execs.is_saved = False
+    were_saved = []
+    execs.mark_ended.side_effect = lambda: were_saved.append(execs.is_saved)
+    with patch("prism_agent.sandboxes.adopt.note_memory"):
+        await AdoptHandler(state, Mock())._adopt(record)  # noqa: SLF001
+    assert were_saved == [True]
