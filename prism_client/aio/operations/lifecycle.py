@@ -56,8 +56,8 @@ async def start_sandbox(
 
     `on_create` gets the id of the sandbox before the wait for its start. With `may_be_repeated`,
     a sandbox whose answer is lost stays, so that a call with the same request id can return it.
-    The wait ends when the sandbox accepts commands, which is before its start can fail, unless
-    `until_ready` is set.
+    The wait ends when the sandbox accepts commands, so its start can still fail afterwards. With
+    `until_ready`, it ends only when the start has succeeded.
     """
     request = with_request_id(request)  # `_undo_create` sends it again
     sandbox = pb.Sandbox()

@@ -127,6 +127,8 @@ async def test_a_repeated_request_gets_its_sandbox_although_the_template_has_a_c
         (pb.SANDBOX_STATE_FAILED, "START_FAILED"),
         (pb.SANDBOX_STATE_FAILED, "START_TIMEOUT"),
         (pb.SANDBOX_STATE_FAILED, "DATA_UNAVAILABLE"),
+        (pb.SANDBOX_STATE_FAILED, "SNAPSHOT_FAILED"),
+        (pb.SANDBOX_STATE_FAILED, "SNAPSHOT_UNKNOWN"),
         (pb.SANDBOX_STATE_DELETED, "START_FAILED"),  # as a repeated request finds it
     ],
 )
