@@ -159,6 +159,18 @@ async def test_a_trainer_can_fail_without_a_message(
     assert journal.fail.called == fails
 
 
+async def test_a_third_command_that_is_given_up_fails_the_run(tmp_path: Path) -> None:
+    journal = Mock(directory=tmp_path)
+    trainer = Trainer("honest", journal)
+    process = MagicMock(wait=AsyncMock(return_value=0))
+    process.stderr.__aiter__.return_value = [b"  given up: %d\n" % it for it in (1, 2, 3)]
+    with patch("asyncio.create_subprocess_exec", return_value=process):
+        await trainer.start(Mock(environment={}))
+    trainer.stop()
+    await trainer.watch()
+    journal.fail.assert_called_once_with("honest: given up: 3")
+
+
 def test_a_series_that_is_never_measured_is_found() -> None:
     sample = dict.fromkeys(TOLERANCES, 1) | {"cgroups": 0, "objects in the store": 0}
     del sample["mounts"]
